@@ -3,11 +3,12 @@
 mod unasked;
 
 use std::{
-    fs,
+    env, fs,
     io::{Read as _, Write as _},
     net::TcpStream,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::{fs::PermissionsExt as _, process::ExitStatusExt as _},
     process::{Child, Command, Stdio},
+    thread,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -326,6 +327,51 @@ fn process(cluster: &EmbeddedCluster, node: usize) -> Child {
         .stderr(Stdio::null())
         .spawn()
         .unwrap()
+}
+
+/// No input makes an assertion fail. So this test runs itself in a second process, which serves as a node,
+/// and fails an assertion in a task when its standard input ends.
+#[tokio::test]
+async fn a_failed_assertion_stops_the_process_and_is_logged() {
+    const CONFIG: &str = "CONFIG_OF_FAILING_NODE";
+    const SIGABRT: i32 = 6;
+    if let Some(path) = env::var_os(CONFIG) {
+        let config = quorate_server::load_config(path.as_ref()).unwrap();
+        thread::spawn(move || quorate_server::serve(&config, false).is_ok());
+        let lines = std::io::stdin().lines().count();
+        // Left to itself, tokio catches the panic, and the process goes on.
+        let task = tokio::spawn(async move { assert!(lines > 0, "an invariant") });
+        task.await.unwrap_err();
+        return;
+    }
+    let cluster = EmbeddedCluster::new(1);
+    let node = Command::new(env::current_exe().unwrap())
+        .arg("a_failed_assertion_stops_the_process_and_is_logged")
+        .env(CONFIG, cluster.config_path(0))
+        .env("QUORATE_LOG", "off")
+        .current_dir(cluster.node_dir(0))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    written(
+        &mut cluster.client(0, Role::Write).await,
+        put(b"key", b"value", 1),
+    )
+    .await;
+    let ended = node.wait_with_output().unwrap();
+    let log = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!(ended.status.signal(), Some(SIGABRT), "{log}");
+    let parts = ["a bug: the node stops", "an invariant", file!()];
+    assert!(
+        log.lines()
+            .any(|line| parts.iter().all(|part| line.contains(part))),
+        "{log}"
+    );
+    let _node = cluster.start(0);
+    let reply = got(&mut cluster.client(0, Role::Read).await, get(b"key")).await;
+    assert_eq!(reply.siblings.len(), 1);
 }
 
 #[tokio::test]

@@ -199,6 +199,10 @@ impl Cluster {
 
     /// Puts a configuration into force, and returns the previous one.
     pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
+        assert!(
+            self.config.epoch < config.epoch,
+            "the epoch in force only rises"
+        );
         (self.ring, self.other) = rings(config);
         if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
             && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())

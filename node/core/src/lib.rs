@@ -14,6 +14,9 @@
 //! 5. A write is acknowledged after a completed sync on that replica (with `durability = "sync"`).
 //! 6. Messages may be lost, duplicated, delayed or reordered without harm.
 //! 7. Formats on the wire and on disk carry a version and have golden tests.
+//! 8. An assertion stands where going on would damage data, and the server aborts if one fails. It checks
+//!    only the node's own state: bad input from a client, a peer or the disk is an error. Costly checks are
+//!    `debug_assert!`.
 
 pub mod cluster;
 pub mod effect;

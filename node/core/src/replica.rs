@@ -30,10 +30,13 @@ pub(crate) mod naming;
 mod ownership;
 mod queue;
 mod strong;
+#[cfg(test)]
+mod tests;
 mod vote;
+mod writes;
 
 use std::{
-    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    collections::{BTreeMap, VecDeque},
     ops::RangeInclusive,
     sync::Arc,
 };
@@ -51,7 +54,7 @@ use self::{
     fallback_shards::FallbackShards,
     held::hold,
     hints::HintIndex,
-    job::{ActiveKey, Callers, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
+    job::{ActiveKey, NextWrite, StoreWork, Waits, next_ticket},
 };
 use crate::{
     model::{
@@ -60,13 +63,11 @@ use crate::{
         versions::{Dot, Minter, counter::Answer},
     },
     storage::{
-        Command, RecordKey, Ticket, Unreadable, Write,
+        Command, RecordKey, Ticket, Unreadable,
         format::Record,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
-        pieces,
         scan::Occupancy,
-        trie::leaf_of,
     },
 };
 
@@ -259,34 +260,6 @@ impl Replica {
         self.writing.contains_key(&leaf)
     }
 
-    /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
-    pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
-        let locations = self.tickets.get(&ticket).into_iter();
-        locations.filter_map(move |(_, location, _)| {
-            let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
-            let at = entry
-                .writes
-                .iter()
-                .rposition(|write| write.ticket == ticket)?;
-            let writes_in_leaf = self.writing.get(&leaf_of(location.key.token));
-            Some(RecordWrite {
-                key: &location.key,
-                new: &entry.writes[at].state,
-                durable: &entry.durable,
-                is_alone_in_leaf: writes_in_leaf == Some(&entry.writes.len()),
-                pending: &entry.writes[..at],
-            })
-        })
-    }
-
-    /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
-    pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
-        if let Some((_, _, size)) = self.tickets.get_mut(&ticket) {
-            *size += bytes;
-            self.store_bytes += bytes;
-        }
-    }
-
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
     pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
@@ -421,6 +394,10 @@ impl Replica {
                     self.damaged.push_back(damage);
                 }
             }
+            assert!(
+                entry.writes.is_empty(),
+                "a read does not replace the state of a write in progress"
+            );
             entry.loading = false;
             entry.remembered = false;
             entry.damaged = value
@@ -434,97 +411,18 @@ impl Replica {
         true
     }
 
-    /// Handles a write of the replica that the store has completed.
-    pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
-        match self.ended(ticket) {
-            (StoreWork::Lease { uuid, end }, _) => self.lease_stored(uuid, end),
-            (StoreWork::Key, location) => {
-                let (mut entry, write) = self.take_write(&location, ticket);
-                let new = write.state;
-                self.hints.written(&location, &new);
-                let old = std::mem::replace(&mut entry.durable, new.clone());
-                self.changes.push_back(RecordChange {
-                    location: location.clone(),
-                    old,
-                    new,
-                });
-                for (caller, voted) in write.callers {
-                    let done = voted.map_or(Done::Stored { durable }, Done::voted);
-                    self.done.push_back((caller, location.clone(), done));
-                }
-                self.resume(tickets, location, entry);
-            }
-        }
-    }
-
-    /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
-    ///
-    /// The state in memory is discarded, but a dot minted there may already have been sent to other
-    /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
-    pub(crate) fn handle_full(&mut self, tickets: &mut u64, ticket: Ticket) {
-        self.renew_epochs();
-        match self.ended(ticket) {
-            (StoreWork::Lease { .. }, _) => self.extending = false,
-            (StoreWork::Key, location) => {
-                let (mut entry, refused) = self.take_write(&location, ticket);
-                if entry.writes.is_empty() {
-                    entry.latest = entry.durable.clone();
-                }
-                for (caller, _) in refused.callers {
-                    self.refuse(caller, location.clone(), Limit::DiskFull);
-                }
-                self.resume(tickets, location, entry);
-            }
-        }
-    }
-
-    /// Stops counting a write that the store has completed or refused, and returns what it was for.
-    fn ended(&mut self, ticket: Ticket) -> (StoreWork, Location) {
-        // The head of a feed's log and the build of an index rely on the order across keys.
-        assert!(self.last_ended < ticket, "writes complete in order");
-        self.last_ended = ticket;
-        let (work, location, bytes) = self
-            .tickets
-            .remove(&ticket)
-            .expect("only issued writes complete");
-        self.store_bytes -= bytes;
-        self.hints.ended(&location, bytes);
-        if work == StoreWork::Key
-            && !location.is_hint()
-            && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
-        (work, location)
-    }
-
-    /// Takes a key out of the active ones, and its oldest write out of the key.
-    fn take_write(
-        &mut self,
-        location: &Location,
-        ticket: Ticket,
-    ) -> (Box<ActiveKey>, WriteInFlight) {
-        let mut entry = self
-            .entries
-            .remove(location)
-            .expect("a key is active until its writes end");
-        let write = entry.writes.remove(0);
-        assert_eq!(
-            write.ticket, ticket,
-            "the writes of a key complete in order"
-        );
-        (entry, write)
-    }
-
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
     fn put_back(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.entries.insert(location, entry);
-        } else if let Held::Present(stored) = &entry.durable
+            return;
+        }
+        debug_assert!(
+            entry.latest.bytes() == entry.durable.bytes(),
+            "an idle key has no change that is not stored"
+        );
+        if let Held::Present(stored) = &entry.durable
             && !stored.record.suspect
         {
             self.cache.keep(&location, stored);
@@ -695,57 +593,6 @@ impl Replica {
                 self.recover(entry, location, damage, round, state)
             }
         }
-    }
-
-    /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
-    /// batch also has the write `with`. `callers` are answered when it completes.
-    fn store(
-        &mut self,
-        tickets: &mut u64,
-        entry: &mut ActiveKey,
-        location: &Location,
-        with: Option<Write>,
-        callers: Callers,
-    ) {
-        let table = location.table();
-        let key = location.store_key();
-        let new = entry.latest.bytes();
-        let mut writes = match new {
-            // A hint is stored whole. It lives briefly, and is read to be sent.
-            Some(value) if location.is_hint() => {
-                let value = value.clone();
-                vec![Write::Put { table, key, value }]
-            }
-            None if location.is_hint() => vec![Write::Delete { table, key }],
-            Some(_) | None => pieces::writes(key, new, entry.on_disk()),
-        };
-        entry.damaged = None;
-        if matches!(entry.latest, Held::Absent) {
-            self.damages.recovered(location);
-        }
-        if !location.is_hint() {
-            self.occupancy.insert(&location.key);
-            *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
-        }
-        writes.extend(with);
-        // The whole record stays in memory until the write completes, however little of it is written. So
-        // does the durable one that it replaces.
-        let is_first = entry.writes.is_empty() && !location.is_hint();
-        let replaced = entry.durable.bytes().filter(|_| is_first);
-        let written: usize = writes.iter().map(Write::bytes).sum();
-        let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
-        let ticket = next_ticket(tickets);
-        self.written += 1;
-        self.store_bytes += size;
-        self.hints.begun(location, size);
-        self.commands.push_back(Command::Write { ticket, writes });
-        self.tickets
-            .insert(ticket, (StoreWork::Key, location.clone(), size));
-        entry.writes.push(WriteInFlight {
-            ticket,
-            state: entry.latest.clone(),
-            callers,
-        });
     }
 
     /// Merges a state from another node into the key's latest state.

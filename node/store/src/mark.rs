@@ -35,6 +35,8 @@ pub(super) struct Mark {
     file: File,
     slot: u64,
     dirty: bool,
+    /// The last commit number that this process has written.
+    written: u64,
 }
 
 /// What was read from an existing mark file.
@@ -60,6 +62,7 @@ impl Mark {
             file,
             slot: 0,
             dirty: false,
+            written: 0,
         };
         mark.write(0)?;
         mark.write(0)?;
@@ -82,6 +85,7 @@ impl Mark {
                 file,
                 slot,
                 dirty: false,
+                written: 0,
             },
             found,
         ))
@@ -89,6 +93,9 @@ impl Mark {
 
     /// Writes the number of a durable commit to the mark file, without syncing the file.
     pub(super) fn write(&mut self, sequence: u64) -> io::Result<()> {
+        // A lower mark would hide the loss of acknowledged writes.
+        assert!(self.written <= sequence, "the mark never falls");
+        self.written = sequence;
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(&MAGIC);
         record[8..16].copy_from_slice(&sequence.to_le_bytes());

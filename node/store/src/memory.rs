@@ -46,13 +46,8 @@ pub struct MemoryEngine {
 /// The content of a data directory. A clone of it is a copy of the directory.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
-    objects: Map,
-    meta: Map,
-    hints: Map,
-    trees: Map,
-    pieces: Map,
-    index: Map,
-    feed: Map,
+    /// In the order of [`Table::ALL`].
+    tables: [Map; Table::ALL.len()],
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     mark: u64,
@@ -62,7 +57,7 @@ pub struct Image {
 impl Image {
     /// Returns the value of `key` in this image's `Meta` table.
     pub fn meta(&self, key: &[u8]) -> Option<&Bytes> {
-        self.meta.get(key)
+        self.table(Table::Meta).get(key)
     }
 }
 
@@ -173,9 +168,13 @@ impl MemoryEngine {
         self.image.mark = self.image.sequence;
         self.forget();
         opened.sequence = self.image.sequence;
-        opened.amnesia = self.image.meta.get(AMNESIA_KEY).map(|reason| LostWrites {
-            reason: String::from_utf8_lossy(reason).into_owned(),
-        });
+        opened.amnesia = self
+            .image
+            .table(Table::Meta)
+            .get(AMNESIA_KEY)
+            .map(|reason| LostWrites {
+                reason: String::from_utf8_lossy(reason).into_owned(),
+            });
         opened
     }
 
@@ -220,9 +219,9 @@ impl MemoryEngine {
 
     /// Damages the stored value of a random object, and returns its key, if there is any.
     pub fn rot(&mut self, rng: &mut impl Rng, rot: Rot) -> Option<Bytes> {
-        let count = self.image.objects.len();
+        let count = self.image.table(Table::Objects).len();
         let nth = below(rng, count.max(1));
-        let key = self.image.objects.keys().nth(nth)?.clone();
+        let key = self.image.table(Table::Objects).keys().nth(nth)?.clone();
         self.rot_key(rng, Table::Objects, &key, rot).then_some(key)
     }
 
@@ -265,7 +264,12 @@ impl MemoryEngine {
     /// real engine does with a damaged block.
     pub fn lose_block(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| gap.overlaps(token_of(key), token_of(key));
-        let lost = self.image.objects.keys().filter(is_lost).cloned();
+        let lost = self
+            .image
+            .table(Table::Objects)
+            .keys()
+            .filter(is_lost)
+            .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
         writes.push(gap.open());
@@ -275,7 +279,10 @@ impl MemoryEngine {
 
     /// Returns the token ranges that the `Meta` table notes as lost.
     pub fn gaps(&self) -> impl Iterator<Item = Gap> {
-        let from = self.image.meta.range(Bytes::from_static(GAP_PREFIX)..);
+        let from = self
+            .image
+            .table(Table::Meta)
+            .range(Bytes::from_static(GAP_PREFIX)..);
         from.map_while(|(key, _)| Gap::parse(key))
     }
 
@@ -332,15 +339,7 @@ impl MemoryEngine {
     fn aim(&mut self, write: &Write) -> Option<(Table, Bytes, Option<Bytes>)> {
         match write {
             Write::Put { table, key, value } => {
-                let fault = match table {
-                    Table::Objects => self.armed.put.take(),
-                    Table::Meta
-                    | Table::Hints
-                    | Table::Trees
-                    | Table::Pieces
-                    | Table::Index
-                    | Table::Feed => None,
-                };
+                let fault = self.armed.put.take_if(|_| *table == Table::Objects);
                 let other = match fault {
                     Some(Misdirection::Lost) => return None,
                     Some(Misdirection::Misdirected) => self.image.neighbour(*table, key),
@@ -446,27 +445,11 @@ impl Engine for MemoryEngine {
 
 impl Image {
     fn table(&self, table: Table) -> &Map {
-        match table {
-            Table::Objects => &self.objects,
-            Table::Meta => &self.meta,
-            Table::Hints => &self.hints,
-            Table::Trees => &self.trees,
-            Table::Pieces => &self.pieces,
-            Table::Index => &self.index,
-            Table::Feed => &self.feed,
-        }
+        &self.tables[table as usize - 1]
     }
 
     fn table_mut(&mut self, table: Table) -> &mut Map {
-        match table {
-            Table::Objects => &mut self.objects,
-            Table::Meta => &mut self.meta,
-            Table::Hints => &mut self.hints,
-            Table::Trees => &mut self.trees,
-            Table::Pieces => &mut self.pieces,
-            Table::Index => &mut self.index,
-            Table::Feed => &mut self.feed,
-        }
+        &mut self.tables[table as usize - 1]
     }
 
     /// Returns a stored value, with its pieces if it is a record. Unreadable pieces are left out.

@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_core::storage::{Command, Completion, Table, Ticket, Write};
+use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, Ticket, Write};
 
 use crate::engine::{Bounds, CommitError, Engine, Persist};
 
@@ -94,7 +94,8 @@ impl<E: Engine> Worker<E> {
     ///
     /// # Panics
     ///
-    /// If the group has more than [`GROUP_COMMANDS_MAX`] commands.
+    /// If the group has more than [`GROUP_COMMANDS_MAX`] commands, or puts a key that is longer than
+    /// [`KEY_BYTES_MAX`]: scans would miss it.
     pub fn execute(&mut self, group: impl IntoIterator<Item = Command>) -> Vec<Completion> {
         let group = group.into_iter();
         let mut pending = Vec::with_capacity(group.size_hint().0);
@@ -115,7 +116,12 @@ impl<E: Engine> Worker<E> {
                 } => Uncompleted::Scan(ticket, table, bounds),
             });
         }
-        assert!(pending.len() <= GROUP_COMMANDS_MAX);
+        assert!(pending.len() <= GROUP_COMMANDS_MAX, "a group is bounded");
+        for write in &self.batch {
+            if let Write::Put { key, .. } = write {
+                assert!(key.len() <= KEY_BYTES_MAX, "a stored key is bounded");
+            }
+        }
         let persist = self.persist();
         let outcome = self.commit(0..self.batch.len(), persist);
         let mut completions = Vec::with_capacity(pending.len());

@@ -688,6 +688,10 @@ impl Catalogue {
         for entry in &encoded.entries {
             check_name(&entry.info.name).map_err(|_| BadCatalogue)?;
             check(&entry.info, u8::MAX).map_err(|_| BadCatalogue)?;
+            let mut indexes = entry.info.indexes.iter();
+            if indexes.any(|index| index.pointer.len() > POINTER_BYTES_MAX) {
+                return Err(BadCatalogue);
+            }
         }
         Ok(Self {
             incarnation: encoded.incarnation,

@@ -228,7 +228,13 @@ impl Outbox {
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
     pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Continuation> {
-        self.writes.remove(&ticket)
+        let then = self.writes.remove(&ticket)?;
+        // Otherwise an older identity, promise or configuration could be the one on disk.
+        assert!(
+            self.writes.range(..ticket).next().is_none(),
+            "writes complete in order"
+        );
+        Some(then)
     }
 
     /// True if a store write is in progress whose follow-up action matches `kind`.

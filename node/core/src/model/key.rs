@@ -8,7 +8,11 @@ use std::fmt;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
 use quorate_wire::name;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+
+/// A longer key from a peer or from the disk is malformed; the engine would panic at a very long one. No
+/// client can make such a key, and each store key that contains a shorter one is within the store's limit.
+const RECORD_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Identifies a bucket for ever. The name of a dropped bucket may be reused, its id may not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -39,8 +43,16 @@ pub struct RecordKey {
     #[serde(rename = "b")]
     pub bucket: BucketId,
     /// The key that the client chose. In a sorted bucket, the [name](name::of_item) of the item.
-    #[serde(rename = "k")]
+    #[serde(rename = "k", deserialize_with = "bounded_key")]
     pub key: Bytes,
+}
+
+fn bounded_key<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    let key = Bytes::deserialize(deserializer)?;
+    if key.len() > RECORD_KEY_BYTES_MAX {
+        return Err(D::Error::invalid_length(key.len(), &"the key of a record"));
+    }
+    Ok(key)
 }
 
 impl RecordKey {
@@ -89,11 +101,14 @@ impl RecordKey {
         out.freeze()
     }
 
-    /// Reverses [`store_key`](Self::store_key). Returns `None` if `store_key` is too short.
+    /// Reverses [`store_key`](Self::store_key). Returns `None` if `store_key` is too short or too long.
     #[must_use]
     pub fn parse(store_key: &Bytes) -> Option<Self> {
         let (token, rest) = store_key.split_first_chunk()?;
         let (bucket, key) = rest.split_first_chunk()?;
+        if key.len() > RECORD_KEY_BYTES_MAX {
+            return None;
+        }
         let bucket = BucketId(u64::from_be_bytes(*bucket));
         Some(Self::new(
             u64::from_be_bytes(*token),
@@ -176,6 +191,17 @@ mod tests {
                 RecordKey::parse_hint(&key.hint_store_key(owner)),
                 Some((owner, key))
             );
+        }
+    }
+
+    #[test]
+    fn a_key_that_is_too_long_for_the_store_is_malformed() {
+        let longest_item = name::of_item(&[0; name::KEY_BYTES_MAX], &[0; name::SORT_BYTES_MAX]);
+        for (key, is_valid) in [(longest_item, true), (vec![0; 1 << 16].into(), false)] {
+            let key = RecordKey::new(1, BucketId(1), key);
+            let sent = rmp_serde::to_vec_named(&key).unwrap();
+            assert_eq!(rmp_serde::from_slice::<RecordKey>(&sent).is_ok(), is_valid);
+            assert_eq!(RecordKey::parse(&key.store_key()).is_some(), is_valid);
         }
     }
 

@@ -22,6 +22,10 @@ impl Replica {
         caller: Caller,
         agreed: GcRequest,
     ) {
+        assert!(
+            entry.writes.is_empty(),
+            "garbage collection overtakes no write"
+        );
         let stored = match &entry.durable {
             Held::Present(stored) if !stored.record.suspect => Arc::clone(stored),
             Held::Present(_) | Held::Absent | Held::Unreadable => {

@@ -58,8 +58,8 @@ pub(crate) struct RecordWrite<'a> {
 }
 
 impl<'a> RecordWrite<'a> {
-    /// Returns each state that this write may replace on disk, oldest first. There are several, because a full
-    /// disk may refuse any write that has not completed.
+    /// Returns each state that this write may replace on disk, oldest first. There are several, because a
+    /// full disk may refuse any write that has not completed.
     pub(crate) fn earlier(self) -> impl Iterator<Item = &'a Held> {
         std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
     }

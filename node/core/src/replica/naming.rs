@@ -79,6 +79,10 @@ impl Replica {
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn forget_all(&mut self, limits: &Limits) {
+        assert!(
+            self.entries.is_empty(),
+            "no record in memory outlives a quarantine"
+        );
         self.cache = RecordCache::new(limits.recent_bytes_max);
         self.hints = HintIndex::new(limits);
         self.damages = Damages::new(limits.damages_max);

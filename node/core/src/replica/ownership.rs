@@ -119,6 +119,10 @@ impl Replica {
         record: &Bytes,
         with: Option<Write>,
     ) {
+        assert!(
+            entry.writes.is_empty(),
+            "the removal of a record overtakes no write"
+        );
         // A record that changed since the caller read it may contain writes that no other node has.
         let same = match &entry.durable {
             Held::Present(held) => held.bytes == *record,

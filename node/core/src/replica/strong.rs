@@ -131,7 +131,7 @@ impl Replica {
         });
         let changed = vote != held.vote;
         if changed {
-            entry.latest = hold_vote(&location.key, held.version_set, false, vote);
+            set_vote(entry, location, held.version_set, vote);
         }
         let Held::Present(stored) = &entry.latest else {
             unreachable!("a promise makes a record")
@@ -168,7 +168,7 @@ impl Replica {
         });
         let changed = vote != held.vote || state.ballot() != ballot_of(entry);
         if changed {
-            entry.latest = hold_vote(&location.key, state, false, vote);
+            set_vote(entry, location, state, vote);
         }
         Ok((Voted::Accepted(later.unwrap_or(proposed)), changed))
     }
@@ -221,7 +221,7 @@ impl Replica {
                 promised: round,
                 accepted: true,
             };
-            entry.latest = hold_vote(&location.key, next, false, Some(vote));
+            set_vote(entry, location, next, Some(vote));
         }
         let Held::Present(stored) = &entry.latest else {
             unreachable!("a proposal makes a record")
@@ -283,7 +283,7 @@ impl Replica {
                 accepted: false,
             })
         };
-        entry.latest = hold_vote(&location.key, merge.incoming, false, vote);
+        set_vote(entry, location, merge.incoming, vote);
         Waits::ForNextWrite
     }
 
@@ -309,9 +309,23 @@ impl Replica {
             promised: round,
             accepted: false,
         };
-        entry.latest = hold_vote(&location.key, newest, false, Some(vote));
+        set_vote(entry, location, newest, Some(vote));
         Waits::ForNextWrite
     }
+}
+
+/// Makes this state and this vote the key's latest record.
+fn set_vote(entry: &mut ActiveKey, location: &Location, state: VersionSet, vote: Option<KeyVote>) {
+    if let Held::Present(before) = &entry.latest
+        && !before.record.suspect
+    {
+        let promised = |vote: Option<KeyVote>| vote.map(|vote| vote.promised);
+        assert!(
+            promised(before.record.vote) <= promised(vote),
+            "a promise never falls"
+        );
+    }
+    entry.latest = hold_vote(&location.key, state, false, vote);
 }
 
 fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {

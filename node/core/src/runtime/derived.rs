@@ -6,8 +6,8 @@
 //!
 //! - **Atomicity.** A table's rows are in the batch of their record, whoever has changed that: a client, a
 //!   repair, a transfer or an expiry. Hints have no derived rows.
-//! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables see records and no
-//!   batches, so a batch may have any number of records.
+//! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables see records and
+//!   no batches, so a batch may have any number of records.
 //! - **Full disks.** The store may refuse any batch, and still apply later ones. The table hears of it.
 //! - **Losses.** A table hears of each [`Loss`]. The store keeps a marker of the loss, and the batch that
 //!   deletes the marker also invalidates the table on disk. So no crash leaves a table that looks complete.

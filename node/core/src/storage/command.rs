@@ -58,6 +58,19 @@ impl Table {
         Self::Index,
         Self::Feed,
     ];
+
+    /// True if the table's values are records.
+    pub const fn holds_records(self) -> bool {
+        matches!(self, Self::Objects | Self::Hints)
+    }
+
+    /// True if the node computes the table's rows from its records.
+    pub const fn is_derived(self) -> bool {
+        match self {
+            Self::Trees | Self::Index | Self::Feed => true,
+            Self::Objects | Self::Meta | Self::Hints | Self::Pieces => false,
+        }
+    }
 }
 
 /// One change in a batch.

@@ -240,7 +240,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         rebuilding: rebuilding != 0,
         incarnations: Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?,
     };
-    if rest.is_empty() {
+    if rest.is_empty() && (1..=u64::MAX / 2).contains(&lease_end) {
         Ok(identity)
     } else {
         Err(IdentityError::Damaged)
@@ -267,6 +267,20 @@ mod tests {
         match &writes[0] {
             Write::Put { value, .. } => value.clone(),
             Write::Delete { .. } => unreachable!("an identity is never deleted"),
+        }
+    }
+
+    #[test]
+    fn an_impossible_lease_is_damage_despite_its_checksum() {
+        for lease_end in [0, u64::MAX] {
+            let bytes = encode(&Identity {
+                lease_end,
+                ..Identity::first(1, ME, UUID)
+            });
+            assert_eq!(
+                start(Some(&bytes), 1, ME, false, OTHER),
+                Err(IdentityError::Damaged)
+            );
         }
     }
 

@@ -173,9 +173,11 @@ pub fn index_of(entry: &[u8]) -> Option<u64> {
     entry.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Returns the record that an entry names.
+/// Returns the record that an entry names. `None` if no index can have this entry.
 pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
-    let term = entry.get(8..)?.windows(2).position(|pair| pair == [0, 0])?;
+    // Escaping doubles a term at most.
+    let mut pairs = entry.get(8..)?.windows(2).take(2 * TERM_BYTES_MAX + 1);
+    let term = pairs.position(|pair| pair == [0, 0])?;
     RecordKey::parse(&entry.slice(8 + term + 2..))
 }
 
@@ -277,6 +279,17 @@ mod tests {
             prop_assert_eq!(entries[0].cmp(&entries[1]), expected);
             prop_assert_eq!(record_of(&entries[0]), Some(keys[0].clone()));
         }
+    }
+
+    #[test]
+    fn an_entry_with_too_long_a_term_names_no_record() {
+        let key = RecordKey::new(1, BucketId(1), "k".into());
+        let longest = entry(7, &[0; 1_000], &key);
+        assert_eq!(record_of(&longest), Some(key));
+        assert_eq!(
+            record_of(&[&longest[..8], b"x", &longest[8..]].concat().into()),
+            None
+        );
     }
 
     #[test]

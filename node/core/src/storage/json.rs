@@ -1,8 +1,8 @@
 //! Finds fields in a JSON document by their JSON pointers (RFC 6901).
 //!
 //! Indexes do this for each write, under the node's lock. So one pass over an object or array serves all
-//! pointers that lead through it, and builds no tree. Of all other fields only the syntax is checked: a number
-//! out of range, or half a surrogate pair, does not hide the rest of the document.
+//! pointers that lead through it, and builds no tree. Of all other fields only the syntax is checked: a
+//! number out of range, or half a surrogate pair, does not hide the rest of the document.
 
 use std::{borrow::Cow, fmt};
 
@@ -58,6 +58,7 @@ struct Branch<'a, 'p> {
     rests: Vec<&'p str>,
 }
 
+/// Recurses once for each name of the longest pointer, however deep the document is.
 fn resolve<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     #[cfg(test)]
     PARSED_BYTES.set(PARSED_BYTES.get() + json.len());

@@ -59,7 +59,14 @@ pub(super) struct Booted {
 }
 
 /// Builds the node from its configuration and data directory, without starting its network tasks.
-pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeError> {
+///
+/// Calls `store_opened` as soon as the store is open. Until then a panic means damaged files, and the store
+/// catches it. From then on the store's threads run, also while the node waits to join.
+pub(super) fn boot(
+    config: &NodeConfig,
+    clock: Clock,
+    store_opened: impl FnOnce(),
+) -> Result<Booted, ServeError> {
     config.validate()?;
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
@@ -82,6 +89,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         &config.data_dir,
         store_options(config, budget, connection_limits.store_files),
     )?;
+    store_opened();
     report(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
     let site = bootstrap::bind_site(config, &engine, &me.site)?;

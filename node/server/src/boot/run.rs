@@ -98,7 +98,8 @@ pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeErro
     run(config, &Stop::default(), ProcessUse::Own)
 }
 
-/// Runs a node within a process that also does other things, until the caller triggers `stop`.
+/// Runs a node within a process that also does other things, until the caller triggers `stop`. The caller
+/// handles panics, and must not let the node go on after one.
 pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
     run(config, stop, ProcessUse::Shared)
 }
@@ -112,10 +113,11 @@ enum ProcessUse {
 
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
-    let booted = open::boot(config, clock)?;
-    if process == ProcessUse::Own {
-        telemetry::abort_on_panic();
-    }
+    let booted = open::boot(config, clock, || {
+        if process == ProcessUse::Own {
+            telemetry::abort_on_panic();
+        }
+    })?;
     let sockets = Sockets::bind(config)?;
     let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(

@@ -30,6 +30,8 @@ use tracing_subscriber::{Layer, filter::Targets, fmt, layer::Context, prelude::*
 
 use super::audit;
 
+/// The target of the last lines before an abort.
+const PANIC_TARGET: &str = "quorate_panic";
 const FILTER: &str = "QUORATE_LOG";
 const FORMAT: &str = "QUORATE_LOG_FORMAT";
 /// The maximum number of lines that wait to be written. Further lines are dropped and counted.
@@ -129,7 +131,7 @@ pub fn init(usual: &str) {
     }
     let registry = tracing_subscriber::registry()
         .with(Repeats::default())
-        .with(filter);
+        .with(filter.with_target(PANIC_TARGET, Level::ERROR));
     let lines = fmt::layer()
         // Do not report logging errors: the subscriber would use a macro that panics if standard
         // error is closed.
@@ -177,16 +179,22 @@ pub fn flush() {
     }
 }
 
-/// Makes every panic abort the process. A panic leaves locks and drivers in unknown states, so a
-/// supervisor should restart the node.
+/// Makes every panic, and so every failed assertion, abort the process after a line that no filter hides.
+/// Nothing unwinds: no other thread gets a poisoned lock, and the node does not go on without a task.
 pub(crate) fn abort_on_panic() {
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();
         let thread = thread.name().unwrap_or("unnamed");
-        tracing::error!(thread, %info, "a bug: the node stops");
+        tracing::error!(
+            target: PANIC_TARGET,
+            thread,
+            at = info.location().map(tracing::field::display),
+            check = info.payload_as_str(),
+            "a bug: the node stops to protect its data; start it again, and report this line"
+        );
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            tracing::error!("{backtrace}");
+            tracing::error!(target: PANIC_TARGET, "{backtrace}");
         }
         flush();
         process::abort();

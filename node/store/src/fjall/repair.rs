@@ -205,14 +205,13 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     {
         let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
         match table {
-            Some(table @ (Table::Objects | Table::Hints)) => {
+            Some(table) if table.holds_records() => {
                 batch.push(put(table, &key[1..], Bytes::new()));
             }
             Some(Table::Meta) if writer.meta.is_some() => {
                 batch.push(delete(Table::Meta, &key[1..]));
             }
-            Some(Table::Meta | Table::Trees | Table::Pieces | Table::Index | Table::Feed)
-            | None => {}
+            Some(_) | None => {}
         }
     }
     for table in [Table::Objects, Table::Pieces]
@@ -238,8 +237,9 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             batch.push(put(Table::Meta, AMNESIA_KEY, reason));
         }
     }
-    // Any gap makes the node build its indexes again, and void the positions in its logs.
-    if meets(Table::Index) || meets(Table::Feed) {
+    // Any gap invalidates the derived tables. The Merkle sums need none: they are whole in memory.
+    let needs_gap = |table: Table| table.is_derived() && table != Table::Trees && meets(table);
+    if Table::ALL.into_iter().any(needs_gap) {
         batch.push(Gap { first: 0, last: 0 }.open());
     }
     if meets(Table::Trees) {

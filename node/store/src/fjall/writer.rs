@@ -149,16 +149,8 @@ impl Writer {
     pub(super) fn check_space(&self, writes: &[Write]) -> Result<(), Halt> {
         self.check()?;
         let puts = writes.iter().filter_map(|write| match write {
-            Write::Put {
-                table: table @ (Table::Objects | Table::Hints),
-                key,
-                value,
-            } => Some((*table, key, value)),
-            Write::Put {
-                table: Table::Meta | Table::Trees | Table::Pieces | Table::Index | Table::Feed,
-                ..
-            }
-            | Write::Delete { .. } => None,
+            Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
+            Write::Put { .. } | Write::Delete { .. } => None,
         });
         let mut puts = puts.peekable();
         let reserve = self.options.disk_reserve_bytes;
@@ -329,6 +321,8 @@ impl Writer {
     }
 
     fn write_mark(&mut self) -> Result<(), Halt> {
+        // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
+        assert!(!self.unsynced, "the mark names only a durable commit");
         self.mark
             .write(self.sequence)
             .map_err(|error| self.die("mark", &error))

@@ -253,14 +253,10 @@ fn quarantine_writes(
     store_key: &Bytes,
     record: &Bytes,
 ) -> Vec<Write> {
-    let parsed = match table {
-        Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
-        Table::Objects
-        | Table::Meta
-        | Table::Trees
-        | Table::Pieces
-        | Table::Index
-        | Table::Feed => RecordKey::parse(store_key).map(|key| (None, key)),
+    let parsed = if table == Table::Hints {
+        RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key))
+    } else {
+        RecordKey::parse(store_key).map(|key| (None, key))
     };
     let Some((hint_for, key)) = parsed else {
         return Vec::new();

@@ -324,6 +324,10 @@ pub fn receive(
 /// # Errors
 ///
 /// If one dot names two different versions, or if a new epoch is required and the lease is exhausted.
+///
+/// # Panics
+///
+/// If the merge has lowered the clock, so that replaced versions could come back. No input causes that.
 pub fn receive_under(
     rule: Option<Rule>,
     local: Option<&VersionSet>,
@@ -336,6 +340,16 @@ pub fn receive_under(
         Some(local) => !version_set.sync(local)?,
         None => true,
     };
+    // A higher ballot replaces the clock of a strong key, and a fold shortens that of a counter.
+    if let Some(local) = local
+        && version_set.ballot().is_none()
+        && !version_set.rules().computes_version()
+    {
+        assert!(
+            version_set.clock().dominates(local.clock()),
+            "a merge never lowers a clock"
+        );
+    }
     let mut changed = match local {
         Some(local) => version_set != *local,
         None => !version_set.clock().is_empty(),

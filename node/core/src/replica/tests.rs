@@ -1,0 +1,129 @@
+//! A broken invariant stops the replica, and no record of a peer does.
+
+use quorate_wire::{BucketChange, BucketOptions, GetRequest, Mode, Request, Update};
+
+use super::{Caller, Job, Merge};
+use crate::{
+    model::versions::VersionSet,
+    node::fixture::{self, Fixture},
+    runtime::context::Shared,
+    storage::{
+        Command, RecordKey, Table,
+        format::{self, Record},
+    },
+};
+
+const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Strong];
+
+fn merge(shared: &mut Shared, key: &RecordKey, state: VersionSet) {
+    let record = Record::of(state);
+    let bytes = format::encode(key, &record);
+    let merge = Merge::of(record, bytes, shared.replica.gc_epoch(key.token));
+    shared
+        .cx()
+        .submit_for(Caller::Nobody, key, Job::Merge(merge));
+}
+
+/// Each mode has a bucket with its name.
+fn bucket(mode: Mode) -> String {
+    format!("{mode:?}")
+}
+
+fn write(fixture: &mut Fixture, mode: Mode, key: &str) -> u64 {
+    fixture.put(key, |write| {
+        write.bucket = bucket(mode);
+        write.value = Some("1".into());
+        if mode == Mode::Counter {
+            write.update = Update::Increment;
+        }
+    })
+}
+
+/// Returns a node with a bucket of each mode, and a state of each mode.
+fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(5_000);
+    for mode in MODES {
+        let options = BucketOptions {
+            mode: Some(mode),
+            ..BucketOptions::default()
+        };
+        fixture.ask(BucketChange::Create(options).of(bucket(mode)).within(0));
+        fixture.pass(1_000);
+        for _ in 0..2 {
+            let request = write(&mut fixture, mode, "sample");
+            fixture.written(request);
+        }
+    }
+    let states = fixture
+        .table(Table::Objects)
+        .into_iter()
+        .map(|(key, bytes)| {
+            format::decode(&RecordKey::parse(&key).unwrap(), &bytes)
+                .unwrap()
+                .version_set
+        });
+    (fixture, states.collect())
+}
+
+#[test]
+#[should_panic(expected = "writes complete in order")]
+fn a_write_that_overtakes_another_stops_the_node() {
+    let (_, states) = node_with_all_modes();
+    let mut shared = fixture::shared(1);
+    for name in ["a", "b"] {
+        let key = fixture::record_key(&shared.cluster, name);
+        merge(&mut shared, &key, states[0].clone());
+    }
+    let mut writes = Vec::new();
+    while let Some(command) = shared.replica.poll_command() {
+        if let Command::Read { ticket, .. } = command {
+            shared
+                .replica
+                .handle_read(shared.out.tickets(), ticket, Ok(None));
+        } else {
+            writes.push(command.ticket());
+        }
+    }
+    for ticket in writes.into_iter().rev() {
+        shared
+            .replica
+            .handle_written(shared.out.tickets(), ticket, true);
+    }
+}
+
+#[test]
+fn records_of_the_wrong_mode_reach_no_assertion() {
+    let (mut fixture, mut states) = node_with_all_modes();
+    states.push(VersionSet::new());
+    let pairs = states
+        .iter()
+        .flat_map(|first| states.iter().map(move |second| [first, second]));
+    let mut requests = Vec::new();
+    for (number, pair) in pairs.enumerate() {
+        for mode in MODES {
+            let name = number.to_string();
+            let cluster = &fixture.node.shared.cluster;
+            let found = cluster.catalogue.find(&bucket(mode)).unwrap();
+            let key = cluster.record_key(&found, &name.clone().into(), &[]);
+            for _ in 0..2 {
+                for state in pair {
+                    merge(&mut fixture.node.shared, &key, state.clone());
+                }
+                let get = GetRequest {
+                    bucket: bucket(mode),
+                    key: key.key.clone(),
+                    ..GetRequest::default()
+                };
+                requests.push(fixture.ask(Request::Get(get)));
+                requests.push(write(&mut fixture, mode, &name));
+            }
+        }
+    }
+    fixture.pass(6_000);
+    assert!(
+        requests
+            .into_iter()
+            .all(|request| fixture.reply(request).is_some())
+    );
+}

@@ -1,0 +1,189 @@
+//! The life of a write: the replica sends a key's state to the store, which completes or refuses it.
+//!
+//! Writes end in the order in which they were sent. The node adds the rows of the derived tables on the way.
+
+use std::collections::btree_map::Entry;
+
+use bytes::Bytes;
+use quorate_wire::Limit;
+
+use super::{
+    Replica,
+    held::Held,
+    job::{
+        ActiveKey, Callers, Done, RecordChange, RecordWrite, StoreWork, WriteInFlight, next_ticket,
+    },
+    location::Location,
+};
+use crate::storage::{Command, Ticket, Write, pieces, trie::leaf_of};
+
+impl Replica {
+    /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
+    /// batch also has the write `with`. `callers` are answered when it completes.
+    pub(super) fn store(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        with: Option<Write>,
+        callers: Callers,
+    ) {
+        assert!(!entry.loading, "a key is read before it is written");
+        assert!(
+            !matches!(entry.latest, Held::Unreadable),
+            "an unreadable record is not stored as absent"
+        );
+        let table = location.table();
+        let key = location.store_key();
+        let new = entry.latest.bytes();
+        let mut writes = match new {
+            // A hint is stored whole. It lives briefly, and is read to be sent.
+            Some(value) if location.is_hint() => {
+                let value = value.clone();
+                vec![Write::Put { table, key, value }]
+            }
+            None if location.is_hint() => vec![Write::Delete { table, key }],
+            Some(_) | None => pieces::writes(key, new, entry.on_disk()),
+        };
+        entry.damaged = None;
+        if matches!(entry.latest, Held::Absent) {
+            self.damages.recovered(location);
+        }
+        if !location.is_hint() {
+            self.occupancy.insert(&location.key);
+            *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
+        }
+        writes.extend(with);
+        // The whole record stays in memory until the write completes, however little of it is written. So
+        // does the durable one that it replaces.
+        let is_first = entry.writes.is_empty() && !location.is_hint();
+        let replaced = entry.durable.bytes().filter(|_| is_first);
+        let written: usize = writes.iter().map(Write::bytes).sum();
+        let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
+        let ticket = next_ticket(tickets);
+        self.written += 1;
+        self.store_bytes += size;
+        self.hints.begun(location, size);
+        self.commands.push_back(Command::Write { ticket, writes });
+        self.tickets
+            .insert(ticket, (StoreWork::Key, location.clone(), size));
+        entry.writes.push(WriteInFlight {
+            ticket,
+            state: entry.latest.clone(),
+            callers,
+        });
+    }
+
+    /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
+    pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
+        let locations = self.tickets.get(&ticket).into_iter();
+        locations.filter_map(move |(_, location, _)| {
+            let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
+            let at = entry
+                .writes
+                .iter()
+                .rposition(|write| write.ticket == ticket)?;
+            let writes_in_leaf = self.writing.get(&leaf_of(location.key.token));
+            Some(RecordWrite {
+                key: &location.key,
+                new: &entry.writes[at].state,
+                durable: &entry.durable,
+                is_alone_in_leaf: writes_in_leaf == Some(&entry.writes.len()),
+                pending: &entry.writes[..at],
+            })
+        })
+    }
+
+    /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
+    pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
+        if let Some((_, _, size)) = self.tickets.get_mut(&ticket) {
+            *size += bytes;
+            self.store_bytes += bytes;
+        }
+    }
+
+    /// Handles a write of the replica that the store has completed.
+    pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
+        match self.ended(ticket) {
+            (StoreWork::Lease { uuid, end }, _) => self.lease_stored(uuid, end),
+            (StoreWork::Key, location) => {
+                let (mut entry, write) = self.take_write(&location, ticket);
+                let new = write.state;
+                self.hints.written(&location, &new);
+                let old = std::mem::replace(&mut entry.durable, new.clone());
+                self.changes.push_back(RecordChange {
+                    location: location.clone(),
+                    old,
+                    new,
+                });
+                for (caller, voted) in write.callers {
+                    let done = voted.map_or(Done::Stored { durable }, Done::voted);
+                    self.done.push_back((caller, location.clone(), done));
+                }
+                self.resume(tickets, location, entry);
+            }
+        }
+    }
+
+    /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
+    ///
+    /// The state in memory is discarded, but a dot minted there may already have been sent to other
+    /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
+    pub(crate) fn handle_full(&mut self, tickets: &mut u64, ticket: Ticket) {
+        self.renew_epochs();
+        match self.ended(ticket) {
+            (StoreWork::Lease { .. }, _) => self.extending = false,
+            (StoreWork::Key, location) => {
+                let (mut entry, refused) = self.take_write(&location, ticket);
+                if entry.writes.is_empty() {
+                    entry.latest = entry.durable.clone();
+                }
+                for (caller, _) in refused.callers {
+                    self.refuse(caller, location.clone(), Limit::DiskFull);
+                }
+                self.resume(tickets, location, entry);
+            }
+        }
+    }
+
+    /// Stops counting a write that the store has completed or refused, and returns what it was for.
+    fn ended(&mut self, ticket: Ticket) -> (StoreWork, Location) {
+        // The head of a feed's log and the build of an index rely on the order across keys.
+        assert!(self.last_ended < ticket, "writes complete in order");
+        self.last_ended = ticket;
+        let (work, location, bytes) = self
+            .tickets
+            .remove(&ticket)
+            .expect("only issued writes complete");
+        self.store_bytes -= bytes;
+        self.hints.ended(&location, bytes);
+        if work == StoreWork::Key
+            && !location.is_hint()
+            && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        (work, location)
+    }
+
+    /// Takes a key out of the active ones, and its oldest write out of the key.
+    fn take_write(
+        &mut self,
+        location: &Location,
+        ticket: Ticket,
+    ) -> (Box<ActiveKey>, WriteInFlight) {
+        let mut entry = self
+            .entries
+            .remove(location)
+            .expect("a key is active until its writes end");
+        let write = entry.writes.remove(0);
+        assert_eq!(
+            write.ticket, ticket,
+            "the writes of a key complete in order"
+        );
+        (entry, write)
+    }
+}
