@@ -8,7 +8,7 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Sites};
 use super::{Cluster, buckets::Bucket};
 use crate::{
     model::{
-        quorum::{FallbackReads, Quorum, Threshold},
+        quorum::{Quorum, SloppyFallbacks, Threshold},
         versions::mode,
     },
     storage::{BucketId, RecordKey},
@@ -156,7 +156,7 @@ impl Cluster {
                 let fallbacks = || self.fallbacks_in_reach(&record_key, quorum.owners());
                 quorum.is_met(&usable)
                     || bucket.info.sloppy
-                        && quorum.is_met_with(&usable, FallbackReads::Spare(&fallbacks()))
+                        && quorum.is_met_with(&usable, SloppyFallbacks::Spare(&fallbacks()))
             };
             let writes = Threshold::of_writes(&bucket.info);
             is_met(self.joint_quorum(&record_key, writes, SiteScope::local(self.me)))

@@ -128,7 +128,7 @@ impl Outbox {
     }
 
     /// Allocates the `OpHandle` that identifies a new operation.
-    pub(crate) fn op_key(&mut self) -> OpHandle {
+    pub(crate) fn new_handle(&mut self) -> OpHandle {
         self.next_op += 1;
         OpHandle(self.next_op)
     }

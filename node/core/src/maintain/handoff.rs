@@ -116,7 +116,7 @@ impl HandoffOp {
     }
 
     fn new(cx: &mut Cx<'_>, location: Location, timeout: Duration) -> Self {
-        let handle = cx.out.op_key();
+        let handle = cx.out.new_handle();
         Self {
             handle,
             location,

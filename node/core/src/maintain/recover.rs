@@ -49,22 +49,22 @@ pub(crate) fn recover(
     {
         return;
     }
-    let key = cx.out.op_key();
+    let handle = cx.out.new_handle();
     if cx
         .cluster
         .catalogue
         .consensus_bucket(record_key.bucket)
         .is_some()
     {
-        if let Some(op) = RecoveryOp::start(cx, key, record_key.clone()) {
-            operations.run(key, op);
+        if let Some(op) = RecoveryOp::start(cx, handle, record_key.clone()) {
+            operations.run(handle, op);
         }
         return;
     }
     let deadline = cx.now.mono + TIMEOUT;
 
-    if let Some(op) = ReadOp::recovery(cx, key, record_key.clone(), deadline) {
-        operations.run(key, op);
+    if let Some(op) = ReadOp::recovery(cx, handle, record_key.clone(), deadline) {
+        operations.run(handle, op);
     }
 }
 

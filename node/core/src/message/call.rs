@@ -12,6 +12,7 @@ use crate::message::{
     Class, Message, RpcId,
     feed::WatchRequest,
     fetch::{Fetch, Fetched},
+    gc::GcMessage,
     handoff::{Handoff, Receipt},
     hint::{FetchHints, HeldHints, HintCounts, HintMessage},
     maintenance::{AskCompaction, AskScrub, Discard, Drain, MaintenanceMessage, ScrubProgress},
@@ -120,6 +121,11 @@ calls! {
     WatchRequest => (), Data,
         |id, _, request| Message::Watch { id, request },
         Message::Watching { .. } => ();
+
+    // The steps of a GC round share one type. The round matches each reply with its step.
+    GcMessage => GcMessage, Bulk,
+        |id, _, body| Message::Gc { id, body },
+        Message::Gc { body, .. } => body;
 
     StoreStaged => (), Control,
         |id, _, request| Message::Ring { id, message: RingMessage::Staged(request.0) },

@@ -309,14 +309,14 @@ impl Threshold {
 /// The fallbacks that count in place of owners in a sloppy quorum. Each owner counts at most once,
 /// by itself or through a fallback.
 #[derive(Clone, Copy, Debug)]
-pub enum FallbackReads<'a> {
+pub enum SloppyFallbacks<'a> {
     /// The owners in whose place a fallback has agreed.
     For(&'a [NodeId]),
     /// Fallbacks, each of which can take the place of any one owner.
     Spare(&'a [NodeId]),
 }
 
-impl FallbackReads<'_> {
+impl SloppyFallbacks<'_> {
     /// No fallbacks: the quorum is strict.
     pub const NONE: Self = Self::For(&[]);
 }
@@ -538,7 +538,7 @@ impl Quorum {
     /// True if enough owners have agreed, without any fallback.
     #[must_use]
     pub fn is_met(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
-        self.is_met_with(agreed, FallbackReads::NONE)
+        self.is_met_with(agreed, SloppyFallbacks::NONE)
     }
 
     /// True if enough owners have agreed, themselves or through fallbacks.
@@ -546,7 +546,7 @@ impl Quorum {
     pub fn is_met_with(
         &self,
         agreed: impl Fn(NodeId) -> bool,
-        usable_fallbacks: FallbackReads<'_>,
+        usable_fallbacks: SloppyFallbacks<'_>,
     ) -> bool {
         self.shortfall(agreed, usable_fallbacks).is_none()
     }
@@ -562,7 +562,7 @@ impl Quorum {
     pub fn shortfall(
         &self,
         agreed: impl Fn(NodeId) -> bool,
-        usable_fallbacks: FallbackReads<'_>,
+        usable_fallbacks: SloppyFallbacks<'_>,
     ) -> Option<Shortfall<'_>> {
         self.shortfall_by(agreed, |_| usable_fallbacks)
     }
@@ -571,15 +571,15 @@ impl Quorum {
     pub fn shortfall_by<'s>(
         &self,
         agreed: impl Fn(NodeId) -> bool,
-        usable_fallbacks: impl Fn(&[NodeId]) -> FallbackReads<'s>,
+        usable_fallbacks: impl Fn(&[NodeId]) -> SloppyFallbacks<'s>,
     ) -> Option<Shortfall<'_>> {
         self.groups().find_map(|(threshold, owners)| {
             let primaries = count(owners, &agreed);
             let replaced = match usable_fallbacks(owners) {
-                FallbackReads::For(covered) => {
+                SloppyFallbacks::For(covered) => {
                     count(owners, |node| !agreed(node) && covered.contains(&node))
                 }
-                FallbackReads::Spare(fallbacks) => fallbacks.len().min(owners.len() - primaries),
+                SloppyFallbacks::Spare(fallbacks) => fallbacks.len().min(owners.len() - primaries),
             };
             let short_of = |needed, votes, of_primaries| {
                 (votes < needed).then_some(Shortfall {
@@ -778,8 +778,8 @@ mod tests {
             let few = nodes(covered);
             let many = nodes(covered | more_covered);
             for (few, many) in [
-                (FallbackReads::For(&few), FallbackReads::For(&many)),
-                (FallbackReads::Spare(&few), FallbackReads::Spare(&many)),
+                (SloppyFallbacks::For(&few), SloppyFallbacks::For(&many)),
+                (SloppyFallbacks::Spare(&few), SloppyFallbacks::Spare(&many)),
             ] {
                 let was_met = quorum.is_met_with(has(agreed), few);
                 prop_assert!(!was_met || quorum.is_met_with(has(agreed | more), many));
@@ -804,7 +804,7 @@ mod tests {
             quorum in any_quorum(), agreed in any::<u8>(),
         ) {
             let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));
-            let twice = quorum.is_met_with(has(agreed), FallbackReads::For(&nodes(agreed)));
+            let twice = quorum.is_met_with(has(agreed), SloppyFallbacks::For(&nodes(agreed)));
             prop_assert_eq!(twice, of_voters);
         }
     }
@@ -812,7 +812,7 @@ mod tests {
     #[test]
     fn fallbacks_count_towards_w_but_not_towards_pw() {
         let two = nodes(0b110);
-        for usable_fallbacks in [FallbackReads::For(&two), FallbackReads::Spare(&two)] {
+        for usable_fallbacks in [SloppyFallbacks::For(&two), SloppyFallbacks::Spare(&two)] {
             let short = |threshold| {
                 let quorum = quorum(threshold, 0b111, 0);
                 let shortfall = quorum.shortfall(has(0b001), usable_fallbacks);
@@ -827,7 +827,9 @@ mod tests {
     #[test]
     fn each_ring_is_counted_by_its_own_size() {
         let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
-        let shortfall = growing.shortfall(has(0b001), FallbackReads::NONE).unwrap();
+        let shortfall = growing
+            .shortfall(has(0b001), SloppyFallbacks::NONE)
+            .unwrap();
         assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
         assert!(growing.is_met(has(0b011)) && !growing.is_met(has(0b110)));
         assert_eq!(growing.primaries(has(0b011)), 2);

@@ -132,12 +132,15 @@ impl<C: Call, A> Gather<C, A> {
         self.timer.map_or(Duration::ZERO, |timer| timer.pause())
     }
 
-    /// Lets the operation sleep until the timer is due, or until `deadline` if that is earlier.
+    /// Returns when the timer is due, or `deadline` if that is earlier.
+    pub(crate) fn next_timeout(&self, deadline: Instant) -> Instant {
+        self.timer
+            .map_or(deadline, |timer| timer.due().min(deadline))
+    }
+
+    /// Lets the operation sleep until the [next timeout](Self::next_timeout).
     pub(crate) fn wait(&self, deadline: Instant) -> Flow {
-        Flow::Until(
-            self.timer
-                .map_or(deadline, |timer| timer.due().min(deadline)),
-        )
+        Flow::Until(self.next_timeout(deadline))
     }
 
     /// Returns true if the timer is due, and then sets it again with backoff.

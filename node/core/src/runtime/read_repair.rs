@@ -108,7 +108,7 @@ impl Repairs {
             );
             return;
         }
-        let rpc = RpcId(out.op_key().0);
+        let rpc = out.new_handle().rpc();
         let mut waiting = BTreeSet::new();
         let mut version_set = merged.clone();
         let mut bytes = bytes.clone();

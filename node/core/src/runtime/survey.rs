@@ -27,7 +27,7 @@ pub(crate) fn survey<C: Call + Clone>(
     deadline: Instant,
     report: impl Fn(&Cx<'_>, &Gather<C>) -> Response + Send + 'static,
 ) {
-    let handle = cx.out.op_key();
+    let handle = cx.out.new_handle();
     let mut answers = Gather::new(handle);
     answers.ask_all(cx, nodes, call);
     let survey = Survey {

@@ -136,33 +136,36 @@ pub(crate) fn begin(
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(request) => {
-            let key = cx.out.op_key();
-            operations.run(key, ListingOp::start(cx, key, origin, request)?);
+            let handle = cx.out.new_handle();
+            operations.run(handle, ListingOp::start(cx, handle, origin, request)?);
             Ok(())
         }
         Request::Query(request) => {
-            let key = cx.out.op_key();
+            let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            operations.run(key, QueryOp::start(cx, key, origin, &request, deadline)?);
+            operations.run(
+                handle,
+                QueryOp::start(cx, handle, origin, &request, deadline)?,
+            );
             Ok(())
         }
         Request::Wait(request) => {
-            let key = cx.out.op_key();
-            operations.run(key, WaitOp::start(cx, key, origin, *request)?);
+            let handle = cx.out.new_handle();
+            operations.run(handle, WaitOp::start(cx, handle, origin, *request)?);
             Ok(())
         }
         Request::Feed(request) => {
-            let key = cx.out.op_key();
-            operations.run(key, FeedOp::start(cx, key, origin, request)?);
+            let handle = cx.out.new_handle();
+            operations.run(handle, FeedOp::start(cx, handle, origin, request)?);
             Ok(())
         }
         Request::Maintenance(request) => maintenance::begin(cx, origin, request),
         Request::Explain(explain) => {
             let (_, record_key) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
-            let key = cx.out.op_key();
+            let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(explain.timeout_ms);
-            let op = ExplainOp::start(cx, key, origin, record_key, deadline);
-            operations.run(key, op);
+            let op = ExplainOp::start(cx, handle, origin, record_key, deadline);
+            operations.run(handle, op);
             Ok(())
         }
         Request::Status => {
@@ -259,15 +262,15 @@ fn begin_write(
             return strong::begin::write(cx, operations, origin, write, original, deadline);
         }
     };
-    let key = cx.out.op_key();
+    let handle = cx.out.new_handle();
     let role = match (coordinator_role(cx, &write, arrival), origin) {
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
             if passes_on(cx, &write, node) =>
         {
             let coordinators =
                 Coordinators::before_this_fallback(cx, write.record_key).without(node);
-            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
-            operations.run(key, op.start(cx)?);
+            let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
+            operations.run(handle, op.start(cx)?);
             return Ok(());
         }
         (Some(role), _) => role,
@@ -279,14 +282,14 @@ fn begin_write(
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
             let coordinators = Coordinators::eventual(cx, write.record_key, write.sloppy);
-            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
-            operations.run(key, op.start(cx)?);
+            let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
+            operations.run(handle, op.start(cx)?);
             return Ok(());
         }
     };
-    let mut op = WriteOp::new(cx, key, origin, write, role, deadline)?;
+    let mut op = WriteOp::new(cx, handle, origin, write, role, deadline)?;
     op.start(cx, original);
-    operations.run(key, op);
+    operations.run(handle, op);
     Ok(())
 }
 

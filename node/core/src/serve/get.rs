@@ -128,13 +128,13 @@ fn start_with(
     if let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) {
         return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
-    let key = cx.out.op_key();
+    let handle = cx.out.new_handle();
     let reader = ReadFor::Client {
         origin,
         seen,
         notifiers,
     };
-    let op = ReadOp::start(cx, key, reader, record_key, rules, deadline)?;
-    cx.spawn(key, op);
+    let op = ReadOp::start(cx, handle, reader, record_key, rules, deadline)?;
+    cx.spawn(handle, op);
     Ok(())
 }

@@ -19,7 +19,7 @@
 mod errors;
 mod fallback;
 pub(crate) mod forward;
-mod spread;
+mod replicate;
 pub(crate) mod timing;
 
 use std::{
@@ -38,9 +38,9 @@ use crate::{
     cluster::owners::SiteScope,
     effect::{
         event::Event,
-        notice::{MissingBase, Notice, ReadOutcome},
+        notice::{Notice, ReadOutcome},
     },
-    message::{Message, RpcId, Verdict},
+    message::RpcId,
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
@@ -50,15 +50,14 @@ use crate::{
             mode::{FirstRead, Retries},
         },
     },
-    replica::{Done, Held, Intent, Job, Location, OpHandle, Refusal, Stored},
+    replica::{Done, Intent, Job, Location, OpHandle, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Operations, Reply, ReplyBody, Slots, Tags},
+        operation::{Flow, Input, Operation, Operations, Slots, Tags},
         resend::Resend,
     },
     serve::{
         get::plain::{ReadFor, ReadOp, ReadRules},
-        peers::repair_lagging,
         put::forward::{ClientWrite, Coordinators, ForwardOp},
     },
 };
@@ -74,21 +73,17 @@ pub(crate) enum CoordinatorRole {
 
 /// A retried write first reads a quorum, to find out whether it was already applied. It waits at least
 /// this long for that read before it goes on without it.
-const ASKING_MIN: Duration = Duration::from_millis(50);
+const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
-const FRESH: Duration = Duration::from_secs(1);
+const READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// If the disk takes this long to read the record, another replica is asked to coordinate the write.
 const SLOW_READ: Duration = Duration::from_millis(100);
-/// The first pause before the coordinator resends a record that a replica has refused. The pause
-/// doubles with each refusal, up to `AFTER_REFUSAL_MAX`.
-const AFTER_REFUSAL: Duration = Duration::from_millis(25);
-const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
 enum WritePhase {
     /// The coordinator reads the key from a quorum. The read began at this instant.
-    Asking(Instant),
+    Reading(Instant),
     /// The local replica reads the record, and creates the new version. The coordinator waits for that
     /// until this instant.
     Minting(Instant),
@@ -118,7 +113,7 @@ struct PendingCopy {
 /// A put or delete that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct WriteOp {
-    key: OpHandle,
+    handle: OpHandle,
     origin: Origin,
     write: EventualWrite,
     role: CoordinatorRole,
@@ -126,9 +121,12 @@ pub(crate) struct WriteOp {
     quorum: Quorum,
     deadline: Instant,
     phase: WritePhase,
-    asked: bool,
+    /// True once the write has begun a quorum read.
+    has_read: bool,
     waiting: BTreeMap<NodeId, PendingCopy>,
+    /// The owners that have acknowledged the record.
     stored: BTreeSet<NodeId>,
+    /// The owners and fallbacks that have synced it to disk.
     durable: BTreeSet<NodeId>,
     /// The fallbacks that were asked, each with the replica it replaces.
     fallbacks: BTreeMap<NodeId, NodeId>,
@@ -145,7 +143,7 @@ impl WriteOp {
     /// Prepares a write on its coordinator. Fails if too few nodes are within reach.
     pub(crate) fn new(
         cx: &Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         write: EventualWrite,
         role: CoordinatorRole,
@@ -169,7 +167,7 @@ impl WriteOp {
             CoordinatorRole::FallbackFor(owner) => BTreeMap::from([(cx.cluster.me, owner)]),
         };
         Ok(Self {
-            key,
+            handle,
             origin,
             write,
             role,
@@ -177,13 +175,13 @@ impl WriteOp {
             quorum,
             deadline,
             phase: WritePhase::Minting(deadline),
-            asked: false,
+            has_read: false,
             waiting: BTreeMap::new(),
             stored: BTreeSet::new(),
             durable: BTreeSet::new(),
             fallbacks,
             hinted: BTreeSet::new(),
-            rpc: key.rpc(),
+            rpc: handle.rpc(),
             request: None,
         })
     }
@@ -195,13 +193,13 @@ impl WriteOp {
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
-        if self.write.timing.retry || !self.may_go_on() {
-            if !self.ask(cx) {
+        if self.write.timing.retry || !self.may_skip_read() {
+            if !self.start_read(cx) {
                 let message = "too few replicas are within reach for the read that this write begins \
                                with; nothing was applied";
                 let error = ErrorBody::new(ErrorCode::Unavailable, message);
                 cx.out
-                    .notify(self.key, Notice::Read(ReadOutcome::Failed(error)));
+                    .notify(self.handle, Notice::Read(ReadOutcome::Failed(error)));
             }
         } else {
             self.mint(cx, None, GcEpoch::ZERO);
@@ -210,13 +208,13 @@ impl WriteOp {
 
     /// Starts a read of the key whose quorum overlaps every quorum of this write. False if too few nodes
     /// are within reach.
-    fn ask(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn start_read(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
-        self.phase = WritePhase::Asking(now);
-        self.asked = true;
+        self.phase = WritePhase::Reading(now);
+        self.has_read = true;
         let left = self.deadline.since(now);
-        let time = if self.may_go_on() {
-            (left / 4).max(ASKING_MIN).min(left)
+        let time = if self.may_skip_read() {
+            (left / 4).max(READ_TIMEOUT_MIN).min(left)
         } else {
             left
         };
@@ -224,14 +222,14 @@ impl WriteOp {
             threshold: self.write.threshold.overlapping(),
             scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
-            trusts_absence: !self.may_go_on(),
+            trusts_absence: !self.may_skip_read(),
         };
-        let read = cx.out.op_key();
+        let read = cx.out.new_handle();
         let record_key = self.write.record_key.clone();
         let op = ReadOp::start(
             cx,
             read,
-            ReadFor::Inner(self.key),
+            ReadFor::Inner(self.handle),
             record_key,
             rules,
             now + time,
@@ -240,7 +238,7 @@ impl WriteOp {
     }
 
     /// True if the write may create its version even when the preceding quorum read has failed.
-    fn may_go_on(&self) -> bool {
+    fn may_skip_read(&self) -> bool {
         let write = &self.write;
         let must_read = match write.effect.rules().first_read {
             FirstRead::No => false,
@@ -256,7 +254,7 @@ impl WriteOp {
         let rpc_timeout = if self.request.is_some() {
             SLOW_READ
         } else {
-            FRESH
+            READ_AGE_MAX
         };
         self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
         let rules = self.write.bucket.rules();
@@ -277,7 +275,7 @@ impl WriteOp {
             Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
             Err(limit) => {
                 let refused = Done::Refused(Refusal::Limit(limit));
-                return cx.out.notify(self.key, Notice::Local(refused));
+                return cx.out.notify(self.handle, Notice::Local(refused));
             }
         };
         let write = &self.write;
@@ -319,7 +317,7 @@ impl WriteOp {
             },
         };
         let job = Job::Coordinate(Box::new(intent));
-        cx.submit(self.key, self.minted_at(), job);
+        cx.submit(self.handle, self.minted_at(), job);
     }
 
     /// Returns where the local copy is stored: in the key's record, or in a hint if this node is a
@@ -347,8 +345,8 @@ impl WriteOp {
 
     /// Starts the read that precedes the write, or fails the write if too few nodes are within
     /// reach.
-    fn ask_first(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if !self.ask(cx) {
+    fn read_first(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if !self.start_read(cx) {
             let error = cx.cluster.unavailable(
                 self.write.record_key.bucket,
                 "w",
@@ -358,42 +356,6 @@ impl WriteOp {
             return self.fail(cx, error);
         }
         self.wait()
-    }
-
-    /// Resends the local record, which was just read again, to the replicas that have not answered.
-    /// Sends nothing if the record no longer includes this write, because garbage collection or
-    /// quarantine has removed it.
-    fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
-        if let Held::Present(latest) = held
-            && self.take_latest(cx, latest)
-        {
-            for node in self.waiting.keys() {
-                self.send(cx, *node);
-            }
-        }
-        self.wait()
-    }
-
-    /// Makes the local record, which was read just now, the one to send. False if it lacks the write.
-    fn take_latest(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
-        let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
-            return false;
-        };
-        let version_set = &latest.record.version_set;
-        let before = &stored.record.version_set;
-        // If the write had been applied before, it has no new dot.
-        let is_in = dot.map_or_else(
-            || {
-                version_set.knows(self.write.op).is_some()
-                    || version_set.clock().dominates(before.clock())
-            },
-            |dot| version_set.clock().covers(dot),
-        );
-        if is_in {
-            let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
-            *sent = (latest.bytes.clone(), gc_epoch);
-        }
-        is_in
     }
 
     /// Emits a warning event if the key has many siblings.
@@ -406,25 +368,6 @@ impl WriteOp {
                 key: self.write.record_key.clone(),
                 count,
             });
-        }
-    }
-
-    /// Records an acknowledgement. A duplicate changes nothing.
-    fn count(&mut self, node: NodeId, durable: bool) {
-        if self.fallbacks.contains_key(&node) {
-            if durable {
-                self.hinted.insert(node);
-                self.durable.insert(node);
-            }
-            return;
-        }
-        if !self.quorum.has_voter(node) {
-            // The sender was an owner when it got the copy, but the ring has changed since.
-            return;
-        }
-        self.stored.insert(node);
-        if durable {
-            self.durable.insert(node);
         }
     }
 
@@ -455,7 +398,7 @@ impl WriteOp {
                 .map(|(dot, s)| version(dot, s, Some(dot) != own))
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
-            stored_on: cx.cluster.names(self.everywhere()),
+            stored_on: cx.cluster.names(self.stored_on()),
             primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
             hinted: u8::try_from(self.hinted.len()).unwrap_or(u8::MAX),
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
@@ -479,8 +422,8 @@ impl WriteOp {
     /// Tries to cancel the write. True if no version was created, and none will be.
     fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
-            WritePhase::Asking(_) => true,
-            WritePhase::Minting(_) => cx.replica.withdraw(self.minted_at(), self.key),
+            WritePhase::Reading(_) => true,
+            WritePhase::Minting(_) => cx.replica.withdraw(self.minted_at(), self.handle),
             WritePhase::Replicating { .. } => false,
         }
     }
@@ -498,11 +441,11 @@ impl WriteOp {
         }
         // The forwarding node has asked another coordinator by now, which may have applied the write.
         self.write.timing.record_delay();
-        self.ask_first(cx)
+        self.read_first(cx)
     }
 
     /// True if another coordinator may accept a write that the local replica has refused.
-    fn is_for_another(&self, cx: &Cx<'_>, refusal: &Refusal) -> bool {
+    fn may_succeed_elsewhere(&self, cx: &Cx<'_>, refusal: &Refusal) -> bool {
         let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
         let has_other = self.quorum.owners().iter().any(is_other);
         *refusal == Refusal::Unreadable || *refusal == Refusal::CounterFull && has_other
@@ -517,19 +460,19 @@ impl WriteOp {
     fn on_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
         match outcome {
             ReadOutcome::Quorum(version_set, gc_epoch) => {
-                if let WritePhase::Asking(since) = self.phase
-                    && cx.now.mono.since(since) > FRESH
+                if let WritePhase::Reading(since) = self.phase
+                    && cx.now.mono.since(since) > READ_AGE_MAX
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.
                     self.write.timing.record_delay();
-                    return self.ask_first(cx);
+                    return self.read_first(cx);
                 }
                 self.mint(cx, Some(version_set), gc_epoch);
                 self.wait()
             }
             ReadOutcome::Failed(error)
-                if self.may_go_on() && error.code == ErrorCode::Unavailable =>
+                if self.may_skip_read() && error.code == ErrorCode::Unavailable =>
             {
                 let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
                 self.mint(cx, None, gc_epoch);
@@ -572,11 +515,11 @@ impl WriteOp {
                 self.count(cx.cluster.me, durable);
                 self.check(cx)
             }
-            Done::Refused(Refusal::Unreadable | Refusal::BehindContext) if !self.asked => {
-                self.ask_first(cx)
+            Done::Refused(Refusal::Unreadable | Refusal::BehindContext) if !self.has_read => {
+                self.read_first(cx)
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
-            Done::Refused(Refusal::StaleGcEpoch) => self.ask_first(cx),
+            Done::Refused(Refusal::StaleGcEpoch) => self.read_first(cx),
             // The local replica refused because too many jobs wait for its disk. Let another replica
             // coordinate.
             Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue))
@@ -593,7 +536,7 @@ impl WriteOp {
                     // still store it.
                     return self.wait();
                 }
-                if self.is_for_another(cx, &refusal)
+                if self.may_succeed_elsewhere(cx, &refusal)
                     && let Some(request) = self.request.take()
                 {
                     let others = self.coordinators(cx).without(cx.cluster.me);
@@ -602,71 +545,18 @@ impl WriteOp {
                 let error = self.refused(cx, &refusal);
                 self.fail(cx, error)
             }
-            Done::Read(held) => self.refreshed(cx, &held),
+            Done::Read(held) => self.on_reread(cx, &held),
             Done::GcRequest(_) | Done::Strong(_) => self.wait(),
         }
-    }
-
-    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        if reply.id != self.rpc {
-            return self.wait();
-        }
-        match reply.body {
-            ReplyBody::Message(Message::Replicated { verdict, .. }) => {
-                return self.on_replicated(cx, reply.from, &verdict);
-            }
-            ReplyBody::Stale if self.waiting.contains_key(&reply.from) => self.send(cx, reply.from),
-            ReplyBody::Message(_) | ReplyBody::Stale => {}
-        }
-        self.wait()
-    }
-
-    fn on_missing_base(&mut self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
-        if missing.id != self.rpc {
-            repair_lagging(cx, &self.write.record_key, missing);
-        } else if self.waiting.contains_key(&missing.replica) {
-            if let Some(latest) = &missing.latest {
-                self.take_latest(cx, latest);
-            }
-            self.send(cx, missing.replica);
-        }
-        self.wait()
-    }
-
-    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &Verdict) -> Flow {
-        match *verdict {
-            Verdict::Durable | Verdict::Stored => {
-                if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers.answered(from, cx.now.mono.since(copy.sent));
-                    self.count(from, *verdict == Verdict::Durable);
-                }
-            }
-            Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
-                self.fallback_refused(cx, from);
-            }
-            Verdict::Overloaded(limit) => {
-                if let Some(copy) = self.waiting.get_mut(&from) {
-                    // The replica is alive, so no fallback replaces it. It may be starting up.
-                    copy.fallback_at = None;
-                    copy.limit = Some(limit);
-                    copy.resend
-                        .set_due(cx.now.mono + copy.after_refusal.double());
-                }
-            }
-            Verdict::Failed(_) => {
-                self.waiting.remove(&from);
-            }
-        }
-        self.check(cx)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
             let error = if self.withdraw(cx) {
-                self.not_begun()
+                self.timed_out_unapplied()
             } else {
-                self.late(cx)
+                self.timed_out(cx)
             };
             return self.fail(cx, error);
         }
@@ -676,25 +566,7 @@ impl WriteOp {
                 return self.after_slow_read(cx);
             }
         }
-        let due: Vec<NodeId> = self
-            .waiting
-            .iter()
-            .filter(|(_, copy)| copy.resend.is_due(now))
-            .map(|(node, _)| *node)
-            .collect();
-        for node in due {
-            self.send(cx, node);
-            let rpc_timeout = cx.rpc_timeout(node);
-            if let Some(copy) = self.waiting.get_mut(&node) {
-                if copy.limit.is_none() {
-                    cx.peers.silent(node, now.since(copy.sent));
-                } else if self.write.sloppy {
-                    // The node has refused the copy before. If it stays silent now, it may be down.
-                    copy.fallback_at = Some(now + rpc_timeout);
-                }
-                copy.resend.back_off(now);
-            }
-        }
+        self.resend_due(cx);
         self.time_out_silent(cx);
         self.wait()
     }
@@ -729,14 +601,6 @@ impl WriteOp {
         }
         self.check(cx)
     }
-
-    /// Reads the local record again after tombstone GC. The replicas would refuse one that was read before.
-    fn refresh(&self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.phase, WritePhase::Replicating { .. }) {
-            cx.submit(self.key, self.minted_at(), Job::ReadLatest);
-        }
-        self.wait()
-    }
 }
 
 impl Operation for WriteOp {
@@ -761,7 +625,7 @@ impl Operation for WriteOp {
         };
         let next = match self.phase {
             WritePhase::Minting(until) => Some(until),
-            WritePhase::Asking(_) | WritePhase::Replicating { .. } => {
+            WritePhase::Reading(_) | WritePhase::Replicating { .. } => {
                 self.waiting.values().map(next).min()
             }
         };

@@ -41,7 +41,7 @@ use crate::{
     effect::event::{AgreementStep, Event},
     message::{Principal, Role},
     model::{
-        quorum::{FallbackReads, Quorum, Threshold},
+        quorum::{Quorum, SloppyFallbacks, Threshold},
         versions::{Context, Stamp, VersionSet},
     },
     runtime::{context::Cx, resend::Resend},
@@ -68,7 +68,8 @@ fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> Resend 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.
 fn check_reach(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
     let quorum = majorities(cx, record_key);
-    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), FallbackReads::NONE) else {
+    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), SloppyFallbacks::NONE)
+    else {
         return Ok(());
     };
     let (up, down): (Vec<NodeId>, Vec<NodeId>) = short

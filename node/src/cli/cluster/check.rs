@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, tools};
-use quorate_core::model::quorum::{Quorum, StandIns, Threshold};
+use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{cluster::SiteView, text::duration};
 use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};
@@ -128,7 +128,8 @@ impl BucketOutlook {
             // Any other member of the site can serve as a fallback, but is no primary (`pw`).
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
-            let is_met = writes.is_met_with(|id| after.stays(id), StandIns::Spare(&fallbacks));
+            let is_met =
+                writes.is_met_with(|id| after.stays(id), SloppyFallbacks::Spare(&fallbacks));
             lost += u32::from(left == 0 || !is_met);
         }
         if !bucket.sloppy {

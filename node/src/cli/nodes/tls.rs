@@ -9,7 +9,7 @@ use quorate_server::view::text::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{
-    pki::{UserArgs, authority, client, node, renew, token},
+    pki::{UserArgs, client, create_ca, node, renew, token},
     rotate::Rotate,
     secret::SecretArgs,
 };

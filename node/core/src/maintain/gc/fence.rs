@@ -15,10 +15,13 @@ use super::{
 use crate::{
     effect::outbox::GcEpochRaise,
     message::{
-        RpcId,
+        Message, RpcId,
         gc::{GcMessage, GcReadiness},
     },
-    runtime::context::Cx,
+    runtime::{
+        context::Cx,
+        operation::{Reply, ReplyBody},
+    },
 };
 
 impl TombstoneGc {
@@ -60,7 +63,8 @@ impl TombstoneGc {
             // The node passes `Behind` messages to the `lifecycle` module, so none arrives here.
             GcMessage::Behind { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
-                self.answer(cx, from, id, body);
+                let body = ReplyBody::Message(Message::Gc { id, body });
+                self.answer(cx, Reply { from, id, body });
             }
         }
         None

@@ -4,10 +4,7 @@
 //! abandons the round. That is harmless: raised GC epochs stay raised, and records that were
 //! not deleted stay. The keys wait for another round, or the background scan finds them again.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, Phase, RingEpoch};
@@ -18,12 +15,9 @@ use crate::{
         event::{Event, Mark},
         notice::InternalEvent,
     },
-    message::{
-        Class, Message, RpcId,
-        gc::{Candidate, GcMessage, GcReadiness, Goal},
-    },
+    message::gc::{Candidate, GcMessage, GcReadiness, Goal},
     model::{gc_epoch::GcEpoch, versions::counter::FoldRound},
-    runtime::context::Cx,
+    runtime::{context::Cx, gather::Gather, operation::Reply, resend::Resend},
 };
 
 /// Pause between two checks for keys that are due for GC.
@@ -31,8 +25,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// Pause after a node has blocked a GC round, for example by being down.
 const BLOCKED: Duration = Duration::from_secs(5);
 const UNCLEAN: &str = "has left the ring, and not said that it has delivered everything";
-/// How often the initiator sends a vote, fence or commit request before it abandons the GC round.
-const TRIES_MAX: u32 = 4;
+/// The shortest pause before a request is sent again.
+const RESEND_MIN: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum GcStep {
@@ -49,6 +43,10 @@ struct Key {
     owners: Vec<NodeId>,
 }
 
+const fn is_fold(key: &Key) -> bool {
+    matches!(key.candidate.goal, Goal::Fold(_))
+}
+
 #[derive(Debug)]
 struct GcRound {
     epoch: RingEpoch,
@@ -58,13 +56,13 @@ struct GcRound {
     /// this GC round asks them to store.
     gc_epoch: GcEpoch,
     step: GcStep,
-    rpc: RpcId,
-    /// Members that have not answered, each with the indexes of the keys it was asked about.
-    waiting: BTreeMap<NodeId, Vec<usize>>,
+    /// The requests of the current step.
+    calls: Gather<GcMessage, ()>,
+    /// The indexes of the keys on which an owner has voted no.
     refused: BTreeSet<usize>,
     begun: Instant,
-    again: Instant,
-    tries: u32,
+    /// When the round is abandoned, unless the current step has all its answers.
+    deadline: Instant,
 }
 
 /// Starts tombstone GC rounds for the keys whose first owner is this node.
@@ -93,7 +91,9 @@ impl TombstoneGc {
     }
 
     pub(crate) fn next_timeout(&self) -> Instant {
-        self.round.as_ref().map_or(self.next, |round| round.again)
+        self.round
+            .as_ref()
+            .map_or(self.next, |round| round.calls.next_timeout(round.deadline))
     }
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
@@ -106,13 +106,11 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return self.begin(cx, unclean);
         };
-        round.tries += 1;
-        if round.tries >= TRIES_MAX {
-            let silent = round.waiting.keys().next().copied();
-            let node = silent.unwrap_or(cx.cluster.me);
-            return self.abandon(cx, node, "does not answer");
+        if now < round.deadline {
+            return round.calls.resend_if_due(cx);
         }
-        round.ask(cx);
+        let silent = round.calls.pending().next().unwrap_or(cx.cluster.me);
+        self.abandon(cx, silent, "does not answer");
     }
 
     /// Abandons the current GC round, because answers under the previous ring no longer count.
@@ -154,8 +152,6 @@ impl TombstoneGc {
             return;
         };
         self.last = slot;
-        let mut waiting: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        waiting.extend(members.into_iter().map(|node| (node, Vec::new())));
         let mut keys = Vec::new();
         let epoch = cx.cluster.ring.epoch().get();
         let mut number = None;
@@ -170,11 +166,6 @@ impl TombstoneGc {
                 };
                 base.round = FoldRound { epoch, number };
             }
-            for owner in &owners {
-                if let Some(wanted) = waiting.get_mut(owner) {
-                    wanted.push(keys.len());
-                }
-            }
             keys.push(Key { candidate, owners });
         }
         let mut round = GcRound {
@@ -183,20 +174,21 @@ impl TombstoneGc {
             keys,
             gc_epoch: GcEpoch::ZERO,
             step: GcStep::Vote,
-            rpc: RpcId(cx.out.op_key().0),
-            waiting,
+            calls: Gather::new(cx.out.new_handle()),
             refused: BTreeSet::new(),
             begun: cx.now.mono,
-            again: cx.now.mono,
-            tries: 0,
+            deadline: cx.now.mono,
         };
-        round.ask(cx);
+        round.begin_step(cx, GcStep::Vote, members);
         self.round = Some(round);
     }
 
     /// Handles a member's answer to the vote, fence or commit request of the current GC round.
-    pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, answer: GcMessage) {
-        let Some(round) = self.round.as_mut().filter(|round| round.rpc == id) else {
+    pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+        let Some(round) = &mut self.round else {
+            return;
+        };
+        let Some((from, answer)) = round.calls.accept(cx, reply) else {
             return;
         };
         let readiness = match (&round.step, answer) {
@@ -209,14 +201,11 @@ impl TombstoneGc {
                     ..
                 },
             ) => {
-                let Some(asked) = round.waiting.remove(&from) else {
-                    return;
-                };
                 if matches!(round.step, GcStep::Vote) {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
-                let asked = asked.into_iter().zip(agreed);
+                let asked = round.keys_of(from).into_iter().zip(agreed);
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let record_key = round.keys[key].candidate.record_key.clone();
@@ -233,20 +222,15 @@ impl TombstoneGc {
                 }
                 readiness
             }
-            (GcStep::Fence, GcMessage::Fenced { readiness, .. }) => {
-                round.waiting.remove(&from);
-                readiness
-            }
-            (GcStep::Commit, GcMessage::Committed { .. }) => {
-                round.waiting.remove(&from);
-                GcReadiness::Good
-            }
+            (GcStep::Fence, GcMessage::Fenced { readiness, .. }) => readiness,
+            (GcStep::Commit, GcMessage::Committed { .. }) => GcReadiness::Good,
             _ => return,
         };
         if readiness != GcReadiness::Good {
             return self.abandon(cx, from, readiness.as_str());
         }
-        if round.waiting.is_empty() {
+        round.calls.record(from, ());
+        if round.calls.is_complete() {
             self.proceed(cx);
         }
     }
@@ -264,19 +248,16 @@ impl TombstoneGc {
         if round.keys.is_empty() {
             return self.end(cx);
         }
-        let is_fold = |key: &Key| matches!(key.candidate.goal, Goal::Fold(_));
         match round.step {
             GcStep::Vote => {
                 // All owners hold exactly these records. Choose a GC epoch above every member's, so that they
                 // will refuse all copies of records that were read before now.
                 round.gc_epoch = round.gc_epoch.next(round.epoch);
-                round.step = GcStep::Fence;
                 let members = cx.cluster.ring.members().iter();
-                round.waiting = members.map(|member| (member.id, Vec::new())).collect();
+                round.begin_step(cx, GcStep::Fence, members.map(|member| member.id));
             }
             GcStep::Fence if round.keys.iter().any(is_fold) => {
-                round.step = GcStep::VoteAgain;
-                round.wait_for_owners(is_fold);
+                round.begin_step(cx, GcStep::VoteAgain, round.owners(is_fold));
             }
             GcStep::Fence | GcStep::VoteAgain => {
                 // All members now refuse older copies of these records, so the owners may delete
@@ -284,14 +265,10 @@ impl TombstoneGc {
                 if round.keys.iter().any(is_fold) {
                     cx.out.event(Event::Reached(Mark::FoldAgreed));
                 }
-                round.step = GcStep::Commit;
-                round.wait_for_owners(|_| true);
+                round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }
-            GcStep::Commit => return self.end(cx),
+            GcStep::Commit => self.end(cx),
         }
-        round.tries = 0;
-        round.rpc = RpcId(cx.out.op_key().0);
-        round.ask(cx);
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) {
@@ -326,28 +303,42 @@ impl TombstoneGc {
 }
 
 impl GcRound {
-    /// Makes the owners of the `wanted` keys the members whose answers the next step needs.
-    fn wait_for_owners(&mut self, wanted: impl Fn(&Key) -> bool) {
-        for (at, key) in self.keys.iter().enumerate().filter(|(_, key)| wanted(key)) {
-            for owner in &key.owners {
-                self.waiting.entry(*owner).or_default().push(at);
-            }
-        }
+    /// Returns the owners of the `wanted` keys.
+    fn owners(&self, wanted: impl Fn(&Key) -> bool) -> BTreeSet<NodeId> {
+        let keys = self.keys.iter().filter(|key| wanted(key));
+        keys.flat_map(|key| &key.owners).copied().collect()
     }
 
-    /// Sends the GC round's current request to the members that have not answered it.
-    fn ask(&mut self, cx: &mut Cx<'_>) {
-        let rpc_timeout = self.waiting.keys().map(|node| cx.rpc_timeout(*node)).max();
-        let rpc_timeout = rpc_timeout.unwrap_or(IDLE) * 4 * (self.tries + 1);
-        self.again = cx.now.mono + rpc_timeout.max(Duration::from_millis(250));
-        for (node, keys) in &self.waiting {
-            let id = self.rpc;
-            let body = self.question(keys);
-            cx.out.send(*node, Class::Bulk, Message::Gc { id, body });
-        }
+    /// Returns the indexes of the keys about which the current step asks a member.
+    fn keys_of(&self, member: NodeId) -> Vec<usize> {
+        let only_folds = matches!(self.step, GcStep::VoteAgain);
+        let is_asked = |key: &Key| key.owners.contains(&member) && (is_fold(key) || !only_folds);
+        (0..self.keys.len())
+            .filter(|at| is_asked(&self.keys[*at]))
+            .collect()
     }
 
-    fn question(&self, keys: &[usize]) -> GcMessage {
+    /// Sends the requests of a step. Each of the `members` must answer, within four attempts.
+    fn begin_step(
+        &mut self,
+        cx: &mut Cx<'_>,
+        step: GcStep,
+        members: impl IntoIterator<Item = NodeId>,
+    ) {
+        self.step = step;
+        self.calls.restart();
+        for member in members {
+            self.calls
+                .ask(cx, member, self.request(&self.keys_of(member)));
+        }
+        let slowest = self.calls.asked().map(|node| cx.rpc_timeout(node)).max();
+        // A member reads or writes many records before it answers.
+        let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE) * 4);
+        self.calls.set_timer(cx, Resend::new(pause));
+        self.deadline = cx.now.mono + pause * 10;
+    }
+
+    fn request(&self, keys: &[usize]) -> GcMessage {
         let epoch = self.epoch;
         let slot = self.slot;
         let gc_epoch = self.gc_epoch;

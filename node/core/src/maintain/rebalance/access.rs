@@ -49,10 +49,10 @@ impl RingChange {
             }
             AccessRequest::Change(change) => {
                 check_lockout(principal, &change)?;
-                let key = cx.out.op_key();
+                let handle = cx.out.new_handle();
                 operations.run(
-                    key,
-                    DefineOp::new(key, origin, Definition::Access(change), deadline),
+                    handle,
+                    DefineOp::new(handle, origin, Definition::Access(change), deadline),
                 );
                 self.propose_definitions(cx, operations, directory);
             }

@@ -80,7 +80,7 @@ impl RingChange {
         &self,
         cx: &Cx<'_>,
         directory: &Directory,
-        key: OpHandle,
+        handle: OpHandle,
         name: &str,
         change: &BucketChange,
     ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
@@ -98,7 +98,7 @@ impl RingChange {
         self.check_majority(cx, directory, "buckets")?;
         // Another node may propose the same change. Put the request's id into the configuration's
         // note, to tell afterwards whose proposal was chosen.
-        let note = format!("bucket {name}: {} (request {:x})", change.verb(), key.0);
+        let note = format!("bucket {name}: {} (request {:x})", change.verb(), handle.0);
         let config = cx.cluster.config.defining(next.to_bytes().into(), note);
         Ok((config, Outcome::Bucket(Box::new(info))))
     }
@@ -176,10 +176,10 @@ impl RingChange {
                 cx.reply(origin, Response::Bucket(info));
             }
             BucketRequest::Change { name, change } => {
-                let key = cx.out.op_key();
+                let handle = cx.out.new_handle();
                 let deadline = cx.cluster.deadline(request.timeout_ms);
                 let definition = Definition::Bucket { name, change };
-                operations.run(key, DefineOp::new(key, origin, definition, deadline));
+                operations.run(handle, DefineOp::new(handle, origin, definition, deadline));
                 self.propose_definitions(cx, operations, directory);
             }
         }

@@ -76,7 +76,7 @@ pub(crate) struct DefineOp {
 
 impl DefineOp {
     pub(crate) const fn new(
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         definition: Definition,
         deadline: Instant,
@@ -87,7 +87,7 @@ impl DefineOp {
             definition,
             deadline,
             state,
-            confirmations: Gather::new(key),
+            confirmations: Gather::new(handle),
         }
     }
 

@@ -176,11 +176,11 @@ impl RingChange {
         origin: Origin,
         deadline: Instant,
     ) {
-        let key = cx.out.op_key();
+        let handle = cx.out.new_handle();
         let staged = self.staged.to_bytes().into();
         let answer = self.ring_answer(cx);
-        let op = StageOp::start(cx, key, origin, staged, answer, deadline);
-        operations.run(key, op);
+        let op = StageOp::start(cx, handle, origin, staged, answer, deadline);
+        operations.run(handle, op);
         // A member gets its own request, and stores the changes then.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
             self.store_staged(cx, StagedWaiter::Nobody);

@@ -134,7 +134,7 @@ impl TransferQueue {
             if is_busy || !cx.cluster.reaches(transfer.source) {
                 continue;
             }
-            let handle = cx.out.op_key();
+            let handle = cx.out.new_handle();
             operations.run(handle, PullOp::start(cx, handle, reason, transfer));
             self.running.insert(
                 handle,

@@ -55,9 +55,9 @@ pub(crate) fn begin(
             survey(cx, origin, ring, &call, soon, report_compactions);
         }
         MaintenanceRequest::Verify { after } => {
-            let key = cx.out.op_key();
-            let op = VerifyOp::start(cx, key, origin, after.unwrap_or_default(), deadline);
-            cx.spawn(key, op);
+            let handle = cx.out.new_handle();
+            let op = VerifyOp::start(cx, handle, origin, after.unwrap_or_default(), deadline);
+            cx.spawn(handle, op);
         }
         MaintenanceRequest::Repair { bucket, start } => {
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));

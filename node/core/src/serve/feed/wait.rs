@@ -266,7 +266,7 @@ impl WaitOp {
         let read = match &self.watched {
             Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
             Watched::Items { query, .. } => {
-                let handle = cx.out.op_key();
+                let handle = cx.out.new_handle();
                 let op = match short {
                     Some(page) => QueryOp::resume(cx, handle, origin, query, page, self.deadline),
                     None => QueryOp::start(cx, handle, origin, query, self.deadline),

@@ -35,7 +35,7 @@ use crate::{
     message::fetch::Fetch,
     model::{
         gc_epoch::GcEpoch,
-        quorum::{FallbackReads, Nodes, Quorum, Threshold},
+        quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, Clock, VersionSet},
     },
     replica::{DamageId, Done, Held, Job, OpHandle, Stored},
@@ -94,14 +94,14 @@ enum ReadPhase {
 /// A read of a key that is not strong, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct ReadOp {
-    key: OpHandle,
+    handle: OpHandle,
     reader: ReadFor,
     record_key: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
     /// The replicas that must hold the result of a majority read, so that every later one asks at least one
     /// of them. During a ring change, a client's read needs them in both rings.
-    spread: Quorum,
+    repair_quorum: Quorum,
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
     /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
@@ -113,12 +113,12 @@ pub(crate) struct ReadOp {
     phase: ReadPhase,
     /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
     /// not rate-limited.
-    late: Instant,
+    retry_at: Instant,
     /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
     /// check.
     wake: Instant,
     /// From this instant, fallbacks stand in for replicas that are within reach but silent.
-    overdue: Instant,
+    fallback_at: Instant,
     deadline: Instant,
     own_suspect: bool,
     /// Identifies the damage of the local record, if that damage was known before the read asked
@@ -140,7 +140,7 @@ impl ReadOp {
     /// others, or not all of them are within reach.
     pub(crate) fn recovery(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         record_key: RecordKey,
         deadline: Instant,
     ) -> Option<Self> {
@@ -156,13 +156,13 @@ impl ReadOp {
             sloppy: false,
             trusts_absence: true,
         };
-        Self::start(cx, key, ReadFor::Recovery, record_key, rules, deadline).ok()
+        Self::start(cx, handle, ReadFor::Recovery, record_key, rules, deadline).ok()
     }
 
     /// Starts a read. Fails if too few nodes are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         reader: ReadFor,
         record_key: RecordKey,
         rules: ReadRules,
@@ -170,22 +170,22 @@ impl ReadOp {
     ) -> Result<Self, ErrorBody> {
         let gc_epoch = cx.replica.gc_epoch(record_key.token);
         let mut op = Self {
-            key,
+            handle,
             reader,
             quorum: cx
                 .cluster
                 .quorum_for(&record_key, rules.threshold, rules.scope),
-            spread: Quorum::all_of([]),
+            repair_quorum: Quorum::all_of([]),
             record_key,
             rules,
             fallbacks: Vec::new(),
-            calls: Gather::new(key),
+            calls: Gather::new(handle),
             hedged_until: None,
             known: None,
             phase: ReadPhase::Gathering,
-            late: deadline,
+            retry_at: deadline,
             wake: deadline,
-            overdue: deadline,
+            fallback_at: deadline,
             deadline,
             own_suspect: false,
             damage: None,
@@ -223,13 +223,13 @@ impl ReadOp {
             if !self.rules.sloppy
                 || !self
                     .quorum
-                    .is_met_with(reaches, FallbackReads::Spare(&fallbacks))
+                    .is_met_with(reaches, SloppyFallbacks::Spare(&fallbacks))
             {
                 return false;
             }
             self.fallbacks = fallbacks;
         }
-        self.spread = self.spread_now(cx);
+        self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.by_speed(self.quorum.owners());
         order.sort_by_key(|node| !self.notifiers().contains(node));
         let mut order = self.quorum.first_enough(order);
@@ -244,8 +244,8 @@ impl ReadOp {
         // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
         // nodes, which may be slow to answer too.
         let share = self.deadline.since(cx.now.mono) / 4;
-        self.overdue = cx.now.mono + share.min(cx.limits.replica_limit_max);
-        self.wake = self.overdue;
+        self.fallback_at = cx.now.mono + share.min(cx.limits.replica_limit_max);
+        self.wake = self.fallback_at;
         let mut full = true;
         for node in order {
             if node != cx.cluster.me || !self.is_recovery() {
@@ -278,7 +278,7 @@ impl ReadOp {
 
     /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
     /// reach.
-    fn spread_now(&self, cx: &Cx<'_>) -> Quorum {
+    fn current_repair_quorum(&self, cx: &Cx<'_>) -> Quorum {
         let joint = cx
             .cluster
             .joint_quorum(&self.record_key, Threshold::Half, self.rules.scope);
@@ -297,9 +297,9 @@ impl ReadOp {
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let sent = cx.now.mono;
         let hedge = self.hedge_at(cx, node);
-        self.late = sent + cx.rpc_timeout(node);
+        self.retry_at = sent + cx.rpc_timeout(node);
         self.wake = hedge
-            .map_or(self.late, |at| at.min(self.late))
+            .map_or(self.retry_at, |at| at.min(self.retry_at))
             .min(self.wake);
         let mut call = ReadCall {
             fetch: Fetch {
@@ -314,7 +314,7 @@ impl ReadOp {
             self.calls.ask(cx, node, call);
         } else if node == cx.cluster.me {
             // A job returns the decoded record, which a message to this node would not.
-            cx.submit(self.key, &self.record_key, Job::Read);
+            cx.submit(self.handle, &self.record_key, Job::Read);
             self.calls.expect(cx, node, call);
         } else {
             call.fetch.known = self.known.as_deref().map(Stored::fingerprint);
@@ -324,7 +324,13 @@ impl ReadOp {
     }
 
     /// Records the answer of a node. `counts` says whether it may count towards the quorum.
-    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, copy: FetchedCopy, counts: bool) -> Flow {
+    fn record_copy(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        copy: FetchedCopy,
+        counts: bool,
+    ) -> Flow {
         if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
             (&mut self.reader, &copy)
             && let Err(error) = cx.hold_for(origin, stored)
@@ -335,12 +341,12 @@ impl ReadOp {
         self.calls.record(node, Answer::Copy { copy, counts });
         match self.phase {
             ReadPhase::Gathering => self.check(cx),
-            ReadPhase::Repairing { .. } => self.may_hold(cx, node),
+            ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
         }
     }
 
     /// Records that a node has no usable copy of the key.
-    fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         self.calls.record(node, Answer::Failed);
         match self.phase {
             ReadPhase::Gathering => self.check(cx),
@@ -408,7 +414,7 @@ impl ReadOp {
                 .filter(|node| !self.is_away(cx, *node))
                 .count();
             if expected < lacking && !self.ask_another(cx) && self.calls.is_complete() {
-                return self.short(cx);
+                return self.fail_without_quorum(cx);
             }
             return self.wait();
         }
@@ -418,7 +424,7 @@ impl ReadOp {
             .find(|node| !self.has_answered(**node))
         {
             return if self.has_failed(*notifier) || !cx.cluster.reaches(*notifier) {
-                self.short(cx)
+                self.fail_without_quorum(cx)
             } else {
                 self.wait()
             };
@@ -426,10 +432,10 @@ impl ReadOp {
         if let Some(flow) = self.ensure_session_covered(cx) {
             return flow;
         }
-        if let Some(agreed) = self.agreed().filter(|_| !self.spread.is_joint()) {
+        if let Some(agreed) = self.agreed().filter(|_| !self.repair_quorum.is_joint()) {
             return self.end(cx, Ok(&agreed.record.version_set));
         }
-        match self.gather(cx) {
+        match self.merge_answers(cx) {
             Ok(Some(merged)) => self.repair_stale(cx, merged),
             Ok(None) => self.wait(),
             Err(_) => {
@@ -512,22 +518,22 @@ impl ReadOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
-        cx.repairs.stop_waiting(&self.record_key, self.key);
+        cx.repairs.stop_waiting(&self.record_key, self.handle);
         self.outdated_repairs = self.own_repairs;
         self.calls.restart();
         self.phase = ReadPhase::Gathering;
         self.own_suspect = self.is_recovery();
         self.damage = cx.replica.damage(&self.record_key);
         if !self.ask_first(cx) {
-            return self.short(cx);
+            return self.fail_without_quorum(cx);
         }
         self.wait()
     }
 
     /// Fails the read because too few nodes have answered or were repaired.
-    fn short(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &self.phase {
-            let error = self.not_spread(cx, refusals);
+            let error = self.repair_failed(cx, refusals);
             return self.end(cx, Err(error));
         }
         if self.lacking(cx) == 0 {
@@ -597,27 +603,27 @@ impl ReadOp {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have collected.
-            Done::Read(_) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
+            Done::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
             Done::Read(held) => {
                 let me = cx.cluster.me;
                 let alone =
                     cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
                 let counts = cx.replica.counts() || alone;
                 match held {
-                    Held::Absent => self.took(cx, me, FetchedCopy::Nothing, counts),
+                    Held::Absent => self.record_copy(cx, me, FetchedCopy::Nothing, counts),
                     Held::Present(stored) => {
                         let suspect = stored.record.suspect;
                         self.own_suspect |= suspect;
-                        self.took(cx, me, FetchedCopy::Full(stored), !suspect && counts)
+                        self.record_copy(cx, me, FetchedCopy::Full(stored), !suspect && counts)
                     }
                     Held::Unreadable => {
                         self.own_suspect = true;
-                        self.failed(cx, me)
+                        self.record_failure(cx, me)
                     }
                 }
             }
             Done::Refused(refusal) => match self.phase {
-                ReadPhase::Gathering => self.failed(cx, cx.cluster.me),
+                ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
                 ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
             },
             Done::Stored { .. } => self.repaired_here(cx),
@@ -627,7 +633,7 @@ impl ReadOp {
 
     /// Handles the client's cancellation.
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        cx.replica.withdraw(&self.record_key, self.key);
+        cx.replica.withdraw(&self.record_key, self.handle);
         self.end(cx, Err(cancelled()))
     }
 
@@ -637,7 +643,7 @@ impl ReadOp {
             cx.cluster
                 .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
-            self.spread = self.spread_now(cx);
+            self.repair_quorum = self.current_repair_quorum(cx);
             return self.wait();
         }
         self.quorum = quorum;

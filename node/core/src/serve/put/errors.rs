@@ -7,7 +7,7 @@ use crate::{cluster::hybrid_clock, replica::Refusal, runtime::context::Cx};
 
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
-    pub(super) fn late(&self, cx: &Cx<'_>) -> ErrorBody {
+    pub(super) fn timed_out(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = &self.write.record_key;
         let troubles = self.waiting.iter().map(|(node, copy)| {
             let why = copy.limit.map_or("silent", Limit::as_str);
@@ -29,15 +29,15 @@ impl WriteOp {
             format!("{lack} ({troubles}). The write may appear later")
         };
         let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
-        error.stored_on = cx.cluster.names(self.everywhere());
+        error.stored_on = cx.cluster.names(self.stored_on());
         error
     }
 
     /// Returns the error for a deadline that passed before a version was created.
-    pub(super) fn not_begun(&self) -> ErrorBody {
+    pub(super) fn timed_out_unapplied(&self) -> ErrorBody {
         let key = &self.write.record_key;
         let message = match self.phase {
-            WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
+            WritePhase::Reading(_) => format!("too few replicas of key {key} answered in time"),
             WritePhase::Minting(_) | WritePhase::Replicating { .. } => {
                 format!("the time was up before this node came to key {key}")
             }

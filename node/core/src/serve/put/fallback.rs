@@ -19,7 +19,7 @@ use crate::{
     message::{Message, RpcId, hint::HintMessage},
     model::{
         gc_epoch::GcEpoch,
-        quorum::{FallbackReads, Nodes, Quorum},
+        quorum::{Nodes, Quorum, SloppyFallbacks},
     },
     runtime::context::Cx,
     serve::validate::EventualWrite,
@@ -48,7 +48,7 @@ pub(super) fn check_reach(
         let spare = owners
             .first()
             .and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
-        spare.map_or(FallbackReads::NONE, |spare| FallbackReads::Spare(spare))
+        spare.map_or(SloppyFallbacks::NONE, |spare| SloppyFallbacks::Spare(spare))
     };
     let Some(short) = quorum.shortfall_by(reaches, usable_fallbacks) else {
         return Ok(());
@@ -80,7 +80,7 @@ pub(super) fn store_hint(
 
 impl WriteOp {
     /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
-    pub(super) fn is_away(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.use_fallback(cx, owner);
         }
@@ -129,7 +129,7 @@ impl WriteOp {
         }
         for node in silent {
             match self.fallbacks.get(&node).copied() {
-                None => self.is_away(cx, node),
+                None => self.ensure_fallback(cx, node),
                 Some(owner) if self.stored.contains(&owner) || self.is_kept(owner) => {}
                 Some(owner) => self.use_fallback(cx, owner),
             }
@@ -209,12 +209,12 @@ impl WriteOp {
         let kept: Nodes = self.kept().collect();
         quorum.is_met_with(
             |node| self.stored.contains(&node),
-            FallbackReads::For(&kept),
+            SloppyFallbacks::For(&kept),
         )
     }
 
     /// Returns all nodes that have stored the write, as a record or as a hint.
-    pub(super) fn everywhere(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(super) fn stored_on(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.stored.union(&self.hinted).copied()
     }
 }

@@ -129,19 +129,19 @@ pub(crate) struct ForwardOp {
     /// about other attempts at the same node.
     next_id: RpcId,
     /// The attempts that may have applied the write, each with its id and its node.
-    tried: Vec<(RpcId, NodeId)>,
+    attempts: Vec<(RpcId, NodeId)>,
     /// The nodes that have refused to coordinate the write.
     refused: Vec<NodeId>,
-    /// The answer, unless the next ring brings another coordinator before `again`.
-    held_back: Option<Response>,
-    again: Instant,
+    /// The answer, unless the next ring brings another coordinator before `retry_at`.
+    deferred_response: Option<Response>,
+    retry_at: Instant,
     deadline: Instant,
 }
 
 impl ForwardOp {
     /// Returns an operation that has asked no node yet.
     pub(crate) fn new(
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         write: ClientWrite,
         coordinators: Coordinators,
@@ -152,11 +152,11 @@ impl ForwardOp {
             principal: write.principal,
             write: write.request,
             coordinators,
-            next_id: key.rpc(),
-            tried: Vec::new(),
+            next_id: handle.rpc(),
+            attempts: Vec::new(),
             refused: Vec::new(),
-            held_back: None,
-            again: deadline,
+            deferred_response: None,
+            retry_at: deadline,
             deadline,
         }
     }
@@ -186,7 +186,7 @@ impl ForwardOp {
         coordinators: Coordinators,
         deadline: Instant,
     ) -> Flow {
-        let handle = cx.out.op_key();
+        let handle = cx.out.new_handle();
         match Self::new(handle, origin, write, coordinators, deadline).start(cx) {
             Ok(op) => cx.spawn(handle, op),
             Err(error) => cx.reply(origin, Response::Error(error)),
@@ -204,12 +204,12 @@ impl ForwardOp {
 
     /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
     fn record_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
-        self.write.retry |= !self.tried.is_empty();
-        self.write.resent |= !self.tried.is_empty();
+        self.write.retry |= !self.attempts.is_empty();
+        self.write.resent |= !self.attempts.is_empty();
         let id = self.next_id;
         self.next_id = id.next_round();
-        self.tried.push((id, node));
-        self.again = cx.now.mono + self.time_for(cx, node);
+        self.attempts.push((id, node));
+        self.retry_at = cx.now.mono + self.attempt_timeout(cx, node);
         id
     }
 
@@ -257,7 +257,7 @@ impl ForwardOp {
         // all.
         let is_away = |node: &NodeId| !self.refused.contains(node);
         if self.coordinators.fallbacks == Fallbacks::InReach
-            && order.iter().all(|node| self.times(*node) > 0)
+            && order.iter().all(|node| self.attempts_at(*node) > 0)
             && replicas.iter().any(is_away)
         {
             order.extend(
@@ -269,7 +269,7 @@ impl ForwardOp {
         if self.coordinators.fallbacks == Fallbacks::ThisNode && may(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
-        order.into_iter().min_by_key(|node| self.times(*node))
+        order.into_iter().min_by_key(|node| self.attempts_at(*node))
     }
 
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
@@ -303,8 +303,8 @@ impl ForwardOp {
     }
 
     /// Returns how many attempts at a node may have applied the write.
-    fn times(&self, node: NodeId) -> usize {
-        self.tried
+    fn attempts_at(&self, node: NodeId) -> usize {
+        self.attempts
             .iter()
             .filter(|(_, tried)| *tried == node)
             .count()
@@ -313,7 +313,7 @@ impl ForwardOp {
     /// Returns how long to wait for a coordinator before another one is asked as well. Several
     /// nodes may be silent at once, so each gets only a part of the remaining time. Once all have
     /// been asked, the intervals grow.
-    fn time_for(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
+    fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
         if self.coordinators.is_strong {
@@ -323,8 +323,8 @@ impl ForwardOp {
             let least = Duration::from_millis(LATE_MS) * 2;
             rpc_timeout = (rpc_timeout * 2).min(share).max(least);
         }
-        if self.times(node) > 1 {
-            let turns = u32::try_from(self.tried.len()).unwrap_or(u32::MAX);
+        if self.attempts_at(node) > 1 {
+            let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);
             return rpc_timeout.saturating_mul(turns);
         }
         if self.coordinators.is_strong {
@@ -335,8 +335,8 @@ impl ForwardOp {
 
     /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
     /// write. Errors that every coordinator would return stay as they are.
-    fn doubt(&self, error: ErrorBody) -> ErrorBody {
-        let says_all = matches!(
+    fn uncertain(&self, error: ErrorBody) -> ErrorBody {
+        let is_definite = matches!(
             error.code,
             ErrorCode::InvalidArgument
                 | ErrorCode::BadContext
@@ -344,14 +344,14 @@ impl ForwardOp {
                 | ErrorCode::UnknownOutcome
         );
         // Nodes may differ on whether a date is in the future.
-        if says_all && error.limit != Some(Limit::FutureDate) {
+        if is_definite && error.limit != Some(Limit::FutureDate) {
             return error;
         }
         let key = &self.coordinators.record_key;
         let message = format!(
             "{} coordinators were asked to write key {key}, and one said: {error}. Another may \
              have applied it. Retry with the same operation id",
-            self.tried.len(),
+            self.attempts.len(),
         );
         self.unknown(message)
     }
@@ -374,7 +374,7 @@ impl ForwardOp {
 
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
         let attempt = (reply.id, reply.from);
-        if !self.tried.contains(&attempt) {
+        if !self.attempts.contains(&attempt) {
             return self.wait();
         }
         match reply.body {
@@ -384,8 +384,8 @@ impl ForwardOp {
             ReplyBody::Message(_) => {}
             ReplyBody::Stale => {
                 // The node did not execute the write, because by its own ring it is not a replica of the key.
-                self.tried.retain(|tried| *tried != attempt);
-                self.again = cx.now.mono + AFTER_STALE;
+                self.attempts.retain(|tried| *tried != attempt);
+                self.retry_at = cx.now.mono + AFTER_STALE;
             }
         }
         self.wait()
@@ -405,7 +405,7 @@ impl ForwardOp {
             // For a strong key, only a retry stores its failed condition as the operation's outcome. So
             // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
             // because a later attempt may still succeed.
-            if self.tried.last() != Some(&attempt) {
+            if self.attempts.last() != Some(&attempt) {
                 return self.wait();
             }
             return cx.finish(self.origin, response);
@@ -416,13 +416,16 @@ impl ForwardOp {
                 ErrorCode::Overloaded | ErrorCode::Unavailable | ErrorCode::CounterFull
             )
         {
-            self.tried.retain(|tried| *tried != attempt);
+            self.attempts.retain(|tried| *tried != attempt);
             self.refused.push(from);
-            if self.choose(cx).is_some_and(|next| self.times(next) == 0) {
+            if self
+                .choose(cx)
+                .is_some_and(|next| self.attempts_at(next) == 0)
+            {
                 self.next(cx);
                 return self.wait();
             }
-            if !self.tried.is_empty() {
+            if !self.attempts.is_empty() {
                 // Another node may have applied the write, and may still answer.
                 return self.wait();
             }
@@ -443,12 +446,16 @@ impl ForwardOp {
             reply.resent |= self.write.resent;
         }
         if let Response::Error(error) = response {
-            let doubtful = self.tried.len() > 1;
-            response = Response::Error(if doubtful { self.doubt(error) } else { error });
+            let doubtful = self.attempts.len() > 1;
+            response = Response::Error(if doubtful {
+                self.uncertain(error)
+            } else {
+                error
+            });
         }
         if matches!(response, Response::Error(_)) && self.may_have_switched(cx, from) {
-            self.held_back = Some(response);
-            self.again = cx.now.mono + RING_WAIT;
+            self.deferred_response = Some(response);
+            self.retry_at = cx.now.mono + RING_WAIT;
             return self.wait();
         }
         cx.finish(self.origin, response)
@@ -456,14 +463,14 @@ impl ForwardOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        if let Some(response) = self.held_back.take() {
+        if let Some(response) = self.deferred_response.take() {
             if now < self.deadline && self.next(cx) {
                 return self.wait();
             }
             return cx.finish(self.origin, response);
         }
         if self.deadline <= now {
-            let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
+            let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
             let key = &self.coordinators.record_key;
             // The coordinator has the same deadline, so its own error cannot arrive in time. If this
@@ -480,8 +487,8 @@ impl ForwardOp {
             );
             return cx.fail(self.origin, self.unknown(message));
         }
-        if self.again <= now && !self.next(cx) {
-            self.again = self.deadline;
+        if self.retry_at <= now && !self.next(cx) {
+            self.retry_at = self.deadline;
         }
         self.wait()
     }
@@ -494,8 +501,8 @@ impl ForwardOp {
                 .record_key(&bucket, &self.write.key, &self.write.sort);
             self.coordinators.owners = cx.cluster.near_owners(&record_key);
         }
-        if self.tried.is_empty() || self.held_back.is_some() {
-            self.again = cx.now.mono;
+        if self.attempts.is_empty() || self.deferred_response.is_some() {
+            self.retry_at = cx.now.mono;
         }
         self.wait()
     }
@@ -518,7 +525,7 @@ impl Operation for ForwardOp {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
+        Flow::Until(self.retry_at.min(self.deadline))
     }
 
     fn tags(&self) -> Tags {

@@ -45,9 +45,9 @@ pub(crate) fn read(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     check_reach(cx, &record_key)?;
-    let key = cx.out.op_key();
-    let op = StrongReadOp::start(cx, key, origin, bucket, record_key, notifiers, deadline);
-    cx.spawn(key, op);
+    let handle = cx.out.new_handle();
+    let op = StrongReadOp::start(cx, handle, origin, bucket, record_key, notifiers, deadline);
+    cx.spawn(handle, op);
     Ok(())
 }
 
@@ -77,14 +77,14 @@ pub(crate) fn write(
     if let Origin::Peer { .. } = origin {
         return propose(cx, operations, origin, write, deadline);
     }
-    let key = cx.out.op_key();
+    let handle = cx.out.new_handle();
     let owners = Coordinators::strong(cx, write.record_key.clone());
-    let mut failover = ForwardOp::new(key, origin, original, owners, deadline);
+    let mut failover = ForwardOp::new(handle, origin, original, owners, deadline);
     let Some(attempt) = failover.attempt_here(cx) else {
-        operations.run(key, failover.start(cx)?);
+        operations.run(handle, failover.start(cx)?);
         return Ok(());
     };
-    operations.run(key, failover);
+    operations.run(handle, failover);
     if let Err(error) = propose(cx, operations, attempt, write, deadline) {
         // Report the error as the result of the local attempt. `failover` then asks the next owner.
         cx.reply(attempt, Response::Error(error));
@@ -128,9 +128,9 @@ fn propose(
         operations.settle(key, flow);
         return Ok(());
     }
-    let key = cx.out.op_key();
-    let op = ProposeOp::start(cx, key, write.record_key, pending);
-    operations.run(key, op);
+    let handle = cx.out.new_handle();
+    let op = ProposeOp::start(cx, handle, write.record_key, pending);
+    operations.run(handle, op);
     Ok(())
 }
 
@@ -147,11 +147,11 @@ pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, record_key: &
         node: cx.cluster.me,
         rpc: RpcId(0),
     };
-    let key = cx.out.op_key();
+    let handle = cx.out.new_handle();
     let deadline = cx.now.mono + SETTLING;
     let owners = Coordinators::strong(cx, record_key.clone());
-    if let Ok(op) = ForwardOp::new(key, origin, write, owners, deadline).start(cx) {
-        operations.run(key, op);
+    if let Ok(op) = ForwardOp::new(handle, origin, write, owners, deadline).start(cx) {
+        operations.run(handle, op);
     }
 }
 

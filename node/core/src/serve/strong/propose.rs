@@ -126,7 +126,7 @@ enum Vote {
 /// This node's proposer for one strong key.
 #[derive(Debug)]
 pub(crate) struct ProposeOp {
-    key: OpHandle,
+    handle: OpHandle,
     record_key: RecordKey,
     /// The quorum that must accept a proposed state. During a ring change it spans both rings, but
     /// phase 1 needs promises only in the ring that serves reads.
@@ -143,7 +143,7 @@ pub(crate) struct ProposeOp {
     /// The growing pause after a lost Paxos round.
     after_loss: Resend,
     /// True if the writes that the local replica applies follow a phase 1 that has asked other sites.
-    has_far_promises: bool,
+    has_remote_promises: bool,
     /// The GC epoch when the key's state was read.
     gc_epoch: GcEpoch,
 }
@@ -151,21 +151,21 @@ pub(crate) struct ProposeOp {
 impl ProposeOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         record_key: RecordKey,
         write: PendingWrite,
     ) -> Self {
         let mut op = Self {
-            key,
+            handle,
             quorum: majorities(cx, &record_key),
             record_key,
             waiting: IndexedQueue::from_iter([(write.deadline, write)]),
             phase: ProposalPhase::IDLE,
-            votes: Gather::new(key),
+            votes: Gather::new(handle),
             known: None,
             above: None,
             after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
-            has_far_promises: false,
+            has_remote_promises: false,
             gc_epoch: GcEpoch::ZERO,
         };
         op.apply(cx, None);
@@ -184,7 +184,8 @@ impl ProposeOp {
     /// among the promises, given in `prepared`. Otherwise they apply to the replica's own state.
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, VersionSet, GcEpoch)>) {
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
-        self.has_far_promises = prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
+        self.has_remote_promises =
+            prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
         let writes: Vec<_> = self.waiting.drain().collect();
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
@@ -200,7 +201,11 @@ impl ProposeOp {
         let until = deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min);
         self.phase = ProposalPhase::Applying { writes, until };
         self.votes.restart();
-        cx.submit(self.key, &self.record_key, Job::Propose(Box::new(proposal)));
+        cx.submit(
+            self.handle,
+            &self.record_key,
+            Job::Propose(Box::new(proposal)),
+        );
     }
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
@@ -212,7 +217,7 @@ impl ProposeOp {
         let newest = VersionSet::new();
         self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
         report_step(cx, AgreementStep::Prepared);
-        cx.submit(self.key, &self.record_key, Job::Promise(round));
+        cx.submit(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
         let key = self.record_key.clone();
@@ -340,7 +345,7 @@ impl ProposeOp {
     /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
         report_step(cx, AgreementStep::Lost);
-        self.take_back();
+        self.requeue();
         // The winner needs a round trip to finish. A shorter pause would only make both lose.
         let remote = self
             .quorum
@@ -356,7 +361,7 @@ impl ProposeOp {
     }
 
     /// Puts the writes of the current proposal back in front of the waiting ones.
-    fn take_back(&mut self) {
+    fn requeue(&mut self) {
         self.votes.restart();
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         let writes = match phase {
@@ -394,12 +399,12 @@ impl ProposeOp {
             }
         }
         for write in late {
-            let error = self.late(cx, write.sent);
+            let error = self.timeout_error(cx, write.sent);
             cx.reply(write.origin, Response::Error(error));
         }
     }
 
-    fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
+    fn timeout_error(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
         let answered = self.voters(Vote::Granted);
         let silent = self.quorum.missing(|node| answered.contains(&node));
@@ -544,12 +549,12 @@ impl ProposeOp {
                 self.wait()
             }
             Done::Strong(Agreed::Unprepared { above, known }) => {
-                self.take_back();
+                self.requeue();
                 for write in self.waiting.iter_mut() {
                     write.arrived_after(&known);
                 }
                 self.known = Some(known);
-                if self.has_far_promises {
+                if self.has_remote_promises {
                     // A neighbour has outbid this node while the promises travelled. If both began again at
                     // once, each would always do that to the other.
                     return self.start_backoff(cx);
@@ -573,7 +578,7 @@ impl ProposeOp {
             // Tombstones were collected after the promises were given, so the promised states may
             // be outdated.
             Done::Refused(Refusal::StaleGcEpoch) => {
-                self.take_back();
+                self.requeue();
                 self.proceed(cx)
             }
             Done::Refused(refusal) => self.refused(cx, &refusal),
@@ -587,10 +592,10 @@ impl ProposeOp {
         let now = cx.now.mono;
         if let ProposalPhase::Applying { until, .. } = self.phase
             && until <= now
-            && cx.replica.withdraw(&self.record_key, self.key)
+            && cx.replica.withdraw(&self.record_key, self.handle)
         {
             // The disk has not read the record by the first deadline. The other writes are proposed again.
-            self.take_back();
+            self.requeue();
         }
         self.expire(cx);
         if let ProposalPhase::Backoff { until } = self.phase
@@ -617,16 +622,16 @@ impl ProposeOp {
             // round has ended meanwhile, the acceptors will refuse that result.
             return self.wait();
         }
-        self.take_back();
+        self.requeue();
         if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.record_key) {
             return self.proceed(cx);
         }
-        self.give_back(cx, "this node has no part in the key any more")
+        self.fail_over(cx, "this node has no part in the key any more")
     }
 
     /// Fails all writes, because the local replica has refused to take part.
     fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
-        self.take_back();
+        self.requeue();
         let name = refusal.name();
         let why = if let Refusal::Limit(limit) = refusal {
             cx.out.event(Event::Refused { limit: *limit });
@@ -634,11 +639,11 @@ impl ProposeOp {
         } else {
             None
         };
-        self.give_back(cx, why.unwrap_or(&name))
+        self.fail_over(cx, why.unwrap_or(&name))
     }
 
     /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
-    fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
+    fn fail_over(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for write in self.waiting.drain() {
             let name = cx.cluster.name(cx.cluster.me);
             let error = if write.sent {

@@ -12,10 +12,7 @@ use quorate_ring::{NodeId, Phase};
 use super::resend_timer;
 use crate::{
     message::strong::{StrongRequest, StrongVote},
-    model::{
-        gc_epoch::GcEpoch,
-        versions::{VersionSet, strong::Round},
-    },
+    model::versions::{VersionSet, strong::Round},
     replica::{Caller, DamageId, Job, OpHandle},
     runtime::{
         context::Cx,
@@ -44,7 +41,7 @@ pub(crate) struct RecoveryOp {
 impl RecoveryOp {
     /// Starts a recovery. None if there is no other owner, if one is out of reach, or during a ring
     /// change.
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpHandle, record_key: RecordKey) -> Option<Self> {
+    pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
         let mut others = cx.cluster.owners(&record_key);
         others.retain(|node| *node != cx.cluster.me);
         let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&record_key);
@@ -56,7 +53,7 @@ impl RecoveryOp {
             others,
             round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
-            promises: Gather::new(key),
+            promises: Gather::new(handle),
             deadline: cx.now.mono + TIMEOUT,
         };
         op.prepare(cx, op.round);
@@ -138,6 +135,7 @@ mod tests {
     use super::*;
     use crate::{
         message::Message,
+        model::gc_epoch::GcEpoch,
         node::fixture::{Fixture, node, record, record_key},
         runtime::operation::ReplyBody,
     };
@@ -148,12 +146,12 @@ mod tests {
         fixture.plant("lock", Bytes::from_static(b"rotten"));
         fixture.get("lock", 1);
         let cx = &mut fixture.node.shared.cx();
-        let key = cx.out.op_key();
+        let handle = cx.out.new_handle();
         let record_key = record_key(cx.cluster, "lock");
         let record = record(&record_key, VersionSet::new());
-        let mut recover = RecoveryOp::start(cx, key, record_key).expect("the damage is known");
+        let mut recover = RecoveryOp::start(cx, handle, record_key).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
-            let id = key.rpc().next_round();
+            let id = handle.rpc().next_round();
             let vote = StrongVote::Promised {
                 record: record.clone(),
                 gc_epoch: GcEpoch::ZERO,

@@ -562,7 +562,7 @@ impl Session {
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        let rpc = RpcId(cx.out.op_key().0);
+        let rpc = cx.out.new_handle().rpc();
         let now = cx.now.mono;
         self.asked = Some(OpenQuestion {
             rpc,

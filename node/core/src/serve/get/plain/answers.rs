@@ -60,14 +60,14 @@ impl ReadOp {
         if digest && suspect {
             // A suspect record (which may lack versions) does not count towards the quorum, so only
             // its values would be of use. A correct replica never sends it as a digest.
-            return self.failed(cx, from);
+            return self.record_failure(cx, from);
         }
         let counts = !suspect || self.recovers_by(cx, &state);
         match state {
-            ReplicaState::Absent => self.took(cx, from, FetchedCopy::Nothing, counts),
+            ReplicaState::Absent => self.record_copy(cx, from, FetchedCopy::Nothing, counts),
             ReplicaState::Present(bytes) => {
                 if let Some(stored) = self.has_same(&bytes) {
-                    return self.took(cx, from, FetchedCopy::Full(stored), counts);
+                    return self.record_copy(cx, from, FetchedCopy::Full(stored), counts);
                 }
                 match format::decode(&self.record_key, &bytes) {
                     Ok(record) => {
@@ -76,27 +76,27 @@ impl ReadOp {
                         } else {
                             FetchedCopy::Full(Arc::new(Stored::new(record, bytes)))
                         };
-                        self.took(cx, from, known, counts)
+                        self.record_copy(cx, from, known, counts)
                     }
                     Err(_) => {
                         cx.out.event(Event::DamagedMessage { from });
-                        self.failed(cx, from)
+                        self.record_failure(cx, from)
                     }
                 }
             }
             ReplicaState::Known => match self.known.clone() {
-                Some(stored) => self.took(cx, from, FetchedCopy::Full(stored), counts),
-                None => self.failed(cx, from),
+                Some(stored) => self.record_copy(cx, from, FetchedCopy::Full(stored), counts),
+                None => self.record_failure(cx, from),
             },
-            ReplicaState::Unreadable => self.failed(cx, from),
+            ReplicaState::Unreadable => self.record_failure(cx, from),
         }
     }
 
     /// Schedules the next request after `AFTER_BEHIND`, by when the outdated replica should have
     /// learnt of the tombstone collection.
     fn ask_soon(&mut self, cx: &Cx<'_>) -> Flow {
-        self.late = self.late.min(cx.now.mono + AFTER_BEHIND);
-        self.wake = self.wake.min(self.late);
+        self.retry_at = self.retry_at.min(cx.now.mono + AFTER_BEHIND);
+        self.wake = self.wake.min(self.retry_at);
         self.wait()
     }
 
@@ -119,17 +119,17 @@ impl ReadOp {
                 Ok(record) if merged.sync(&record.version_set).is_ok() => {}
                 Ok(_) | Err(_) => {
                     cx.out.event(Event::DamagedMessage { from });
-                    return self.failed(cx, from);
+                    return self.record_failure(cx, from);
                 }
             }
         }
         if merged.clock().is_empty() {
-            return self.took(cx, from, FetchedCopy::Nothing, held.complete);
+            return self.record_copy(cx, from, FetchedCopy::Nothing, held.complete);
         }
         let record = Record::of(merged);
         let bytes = format::encode(&self.record_key, &record);
         let stored = Arc::new(Stored::new(record, bytes));
-        self.took(cx, from, FetchedCopy::Full(stored), held.complete)
+        self.record_copy(cx, from, FetchedCopy::Full(stored), held.complete)
     }
 
     /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.

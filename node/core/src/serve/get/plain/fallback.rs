@@ -22,7 +22,7 @@ impl ReadOp {
         match self.calls.answer(node) {
             Some(Answer::Copy { counts, .. }) => !counts,
             Some(Answer::Failed) => false,
-            None if self.calls.is_asked(node) && self.overdue <= cx.now.mono => true,
+            None if self.calls.is_asked(node) && self.fallback_at <= cx.now.mono => true,
             None => !cx.cluster.reaches(node),
         }
     }

@@ -37,7 +37,7 @@ impl ReadOp {
         let Some(node) = cx.peers.due(&up, now) else {
             return;
         };
-        let rpc = cx.out.op_key().rpc();
+        let rpc = cx.out.new_handle().rpc();
         cx.peers.tries(node, rpc, now);
         let fetch = Fetch {
             key: self.record_key.clone(),
@@ -51,21 +51,21 @@ impl ReadOp {
     /// Returns when the read must next check for silent nodes.
     fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.hedges().map(|(_, at)| at);
-        let overdue = Some(self.overdue).filter(|at| now < *at);
-        hedges.chain(overdue).fold(self.late, Instant::min)
+        let overdue = Some(self.fallback_at).filter(|at| now < *at);
+        hedges.chain(overdue).fold(self.retry_at, Instant::min)
     }
 
     pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
-            cx.replica.withdraw(&self.record_key, self.key);
-            return self.short(cx);
+            cx.replica.withdraw(&self.record_key, self.handle);
+            return self.fail_without_quorum(cx);
         }
         match self.phase {
             ReadPhase::Gathering => {
                 self.hedge(cx);
-                if self.late <= now {
-                    self.is_late(cx);
+                if self.retry_at <= now {
+                    self.retry(cx);
                 }
                 self.wake = self.next_wake(now);
                 // Check the quorum again: if a replica has now been silent for too long, a fallback
@@ -73,10 +73,10 @@ impl ReadOp {
                 return self.check(cx);
             }
             ReadPhase::Repairing { .. } => {
-                if self.late <= now && !self.ask_another_replica(cx) {
+                if self.retry_at <= now && !self.ask_another_replica(cx) {
                     self.repair_again(cx);
                 }
-                self.wake = self.late;
+                self.wake = self.retry_at;
             }
         }
         self.wait()
@@ -100,7 +100,7 @@ impl ReadOp {
         }
     }
 
-    fn is_late(&mut self, cx: &mut Cx<'_>) {
+    fn retry(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.requests() {
             cx.peers.silent(node, now.since(request.since));
@@ -146,7 +146,7 @@ impl ReadOp {
             }
         }
         let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_max) * 2;
-        self.late = cx.now.mono + pause + cx.jitter(pause);
+        self.retry_at = cx.now.mono + pause + cx.jitter(pause);
     }
 
     /// Returns when to ask another replica as well (hedge) if `node` has not answered. The local

@@ -53,7 +53,7 @@ impl ReadOp {
         let mut holders = BTreeSet::new();
         let mut stale = Vec::new();
         for (node, copy) in self.copies() {
-            if !self.fallbacks.contains(&node) && self.spread.has_voter(node) {
+            if !self.fallbacks.contains(&node) && self.repair_quorum.has_voter(node) {
                 if behind(copy) {
                     stale.push(node);
                 } else {
@@ -72,7 +72,7 @@ impl ReadOp {
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
         let blocking = majority
             && !merged.clock().is_empty()
-            && !self.spread.is_met(|node| holders.contains(&node));
+            && !self.repair_quorum.is_met(|node| holders.contains(&node));
         if blocking {
             stale.extend(
                 self.of_the_other_ring(cx)
@@ -87,7 +87,7 @@ impl ReadOp {
         let rpc_timeout = stale.iter().map(|node| cx.rpc_timeout(*node)).max();
         let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_limit_max);
         let is_enough = self
-            .spread
+            .repair_quorum
             .is_met(|node| holders.contains(&node) || stale.contains(&node));
         for node in stale {
             self.repair(cx, node, &merged, &bytes, blocking, recovery);
@@ -101,8 +101,8 @@ impl ReadOp {
                 holders,
                 refusals: BTreeMap::new(),
             };
-            self.late = cx.now.mono + rpc_timeout;
-            self.wake = self.late;
+            self.retry_at = cx.now.mono + rpc_timeout;
+            self.wake = self.retry_at;
             // The other ring of a ring change may need a replica that the read has not asked.
             if !is_enough {
                 self.ask_another_replica(cx);
@@ -130,7 +130,7 @@ impl ReadOp {
                 bytes,
                 gc_epoch: self.gc_epoch,
             };
-            let waiter = blocking.then_some(self.key);
+            let waiter = blocking.then_some(self.handle);
             let rpc_timeout = cx.rpc_timeout(node);
             cx.repairs
                 .start(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
@@ -150,7 +150,7 @@ impl ReadOp {
         });
         let caller = if blocking {
             self.own_repairs += 1;
-            Caller::Op(self.key)
+            Caller::Op(self.handle)
         } else {
             Caller::Nobody
         };
@@ -159,7 +159,7 @@ impl ReadOp {
 
     /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
     fn of_the_other_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
-        self.spread
+        self.repair_quorum
             .voters()
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
     }
@@ -189,7 +189,7 @@ impl ReadOp {
             return self.wait();
         };
         holders.insert(node);
-        if !self.spread.is_met(|node| holders.contains(&node)) {
+        if !self.repair_quorum.is_met(|node| holders.contains(&node)) {
             return self.wait();
         }
         let merged = std::mem::take(merged);
@@ -216,11 +216,11 @@ impl ReadOp {
 
     /// Handles a replica's answer that arrives while the read waits for read repairs. If that replica
     /// lacks the read's result, it is repaired too.
-    pub(super) fn may_hold(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    pub(super) fn on_copy_while_repairing(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();
         };
-        if self.fallbacks.contains(&node) || !self.spread.has_voter(node) {
+        if self.fallbacks.contains(&node) || !self.repair_quorum.has_voter(node) {
             return self.wait();
         }
         let known = self.calls.answer(node).and_then(Answer::copy);
@@ -231,7 +231,7 @@ impl ReadOp {
         if outline.is_some_and(holds) {
             return self.repaired(cx, node);
         }
-        self.bring(cx, &[node]);
+        self.send_repairs(cx, &[node]);
         self.wait()
     }
 
@@ -250,13 +250,13 @@ impl ReadOp {
         );
         let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
         if let Some(pause) = pause {
-            self.late = cx.now.mono + pause + cx.jitter(pause);
+            self.retry_at = cx.now.mono + pause + cx.jitter(pause);
         }
-        self.bring(cx, &lacking);
+        self.send_repairs(cx, &lacking);
     }
 
     /// Sends the read's merged result to these replicas as a repair.
-    fn bring(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
+    fn send_repairs(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return;
         };
@@ -268,18 +268,22 @@ impl ReadOp {
     }
 
     /// Returns the error for a result that too few replicas had stored by the deadline.
-    pub(super) fn not_spread(&self, cx: &Cx<'_>, refusals: &BTreeMap<NodeId, String>) -> ErrorBody {
+    pub(super) fn repair_failed(
+        &self,
+        cx: &Cx<'_>,
+        refusals: &BTreeMap<NodeId, String>,
+    ) -> ErrorBody {
         let refused = refusals
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut troubles: Vec<String> = refused.collect();
-        let down = self.spread.missing(|node| cx.cluster.reaches(node));
+        let down = self.repair_quorum.missing(|node| cx.cluster.reaches(node));
         troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with a lower r",
             &self.record_key,
-            self.spread.needed(),
+            self.repair_quorum.needed(),
             self.quorum.owners().len(),
             troubles.join(", "),
         );
