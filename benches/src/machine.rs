@@ -155,7 +155,9 @@ impl WatchedProcess {
     fn usage(&mut self) -> ProcessUsage {
         let pid = self.current();
         if pid != self.pid {
-            (self.pid, self.ticks, self.written) = (pid, 0, 0);
+            self.pid = pid;
+            self.ticks = 0;
+            self.written = 0;
         }
         let Some(dir) = pid.map(|pid| PathBuf::from(format!("/proc/{pid}"))) else {
             return ProcessUsage::default();
@@ -168,7 +170,8 @@ impl WatchedProcess {
             resident: resident(&dir),
             written: written.saturating_sub(self.written),
         };
-        (self.ticks, self.written) = (ticks, written);
+        self.ticks = ticks;
+        self.written = written;
         usage
     }
 }

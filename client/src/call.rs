@@ -59,7 +59,7 @@ pub(crate) fn unexpected(response: &Response) -> ErrorBody {
 }
 
 /// The result of one attempt.
-enum Try {
+enum AttemptResult {
     /// A node answered.
     Answer(Response),
     /// Nothing was sent.
@@ -76,7 +76,7 @@ enum Try {
     Impossible(String),
 }
 
-impl Try {
+impl AttemptResult {
     /// True if a feed or a waiter should go on with another node.
     fn needs_failover(&self) -> bool {
         match self {
@@ -91,7 +91,7 @@ impl Try {
 }
 
 /// An attempt in progress.
-struct Flight {
+struct PendingAttempt {
     waiting: Waiting,
     link: Arc<Link>,
     started: Instant,
@@ -113,7 +113,7 @@ struct Call<'a> {
     /// The nodes that this operation has tried since its last backoff pause.
     tried: SmallVec<[Arc<Link>; 2]>,
     /// An earlier attempt of this read that is slow, and stays open while another node is asked.
-    slow: Option<Flight>,
+    slow: Option<PendingAttempt>,
     backoff: Option<Backoff>,
     /// True if an earlier attempt may have been applied.
     ambiguous: bool,
@@ -183,51 +183,53 @@ impl Call<'_> {
                     let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
                     if let Some(why) = denial.take().filter(|_| !is_accepted) {
                         self.answer = Some(ErrorBody::new(ErrorCode::Denied, why));
-                        return Err(self.conclude());
+                        return Err(self.final_error());
                     }
                     self.tried.clear();
                     if !self.pause(Duration::ZERO).await {
-                        return Err(self.conclude());
+                        return Err(self.final_error());
                     }
                     continue;
                 }
             };
             match outcome {
-                Try::Answer(Response::Error(body)) if self.is_sent_away(&body) => {
+                AttemptResult::Answer(Response::Error(body)) if self.is_sent_away(&body) => {
                     self.answer = Some(body);
                 }
-                Try::Answer(Response::Error(body)) => {
+                AttemptResult::Answer(Response::Error(body)) => {
                     let Some(delay) = self.refused(body) else {
-                        return Err(self.conclude());
+                        return Err(self.final_error());
                     };
                     if !self.pause(delay).await {
-                        return Err(self.conclude());
+                        return Err(self.final_error());
                     }
                 }
-                Try::Answer(response) => {
+                AttemptResult::Answer(response) => {
                     self.queue.record_progress();
                     return Ok(response);
                 }
-                Try::NotSent(why) => {
+                AttemptResult::NotSent(why) => {
                     self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
                 }
-                Try::Denied(why) => {
+                AttemptResult::Denied(why) => {
                     self.trouble = Some(ErrorBody::new(ErrorCode::Denied, why.clone()));
                     denial = Some(why);
                 }
-                Try::Full(limit, why) => self.trouble = Some(ErrorBody::overloaded(limit, why)),
-                Try::Slow => {}
-                Try::Lost(why) => {
+                AttemptResult::Full(limit, why) => {
+                    self.trouble = Some(ErrorBody::overloaded(limit, why))
+                }
+                AttemptResult::Slow => {}
+                AttemptResult::Lost(why) => {
                     self.ambiguous |= self.effect != Effect::Read;
                     self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
                     // The first failover needs no budget, so that the loss of one node fails nothing.
                     let is_free = self.tries == 1 && Instant::now() < self.deadline;
                     // A second attempt of an operation with `Effect::Once` could apply it twice.
                     if self.effect == Effect::Once || !(is_free || self.may_try_again()) {
-                        return Err(self.conclude());
+                        return Err(self.final_error());
                     }
                 }
-                Try::Impossible(why) => {
+                AttemptResult::Impossible(why) => {
                     return Err(ErrorBody::new(ErrorCode::InvalidArgument, why));
                 }
             }
@@ -236,7 +238,7 @@ impl Call<'_> {
 
     fn next_link(&self) -> Option<Arc<Link>> {
         let preference = match self.effect {
-            Effect::Read if is_quick(self.request) => Preference::Batched,
+            Effect::Read if is_latency_sample(self.request) => Preference::Batched,
             Effect::Read => Preference::Soonest,
             Effect::Idempotent | Effect::Once => Preference::First,
         };
@@ -253,7 +255,7 @@ impl Call<'_> {
     fn is_sent_away(&self, body: &ErrorBody) -> bool {
         let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
         if let Some(link) = self.tried.last().filter(|_| drains) {
-            link.sent_away(Instant::now());
+            link.mark_draining(Instant::now());
         }
         drains
     }
@@ -313,7 +315,7 @@ impl Call<'_> {
 
     /// Returns the final error of the operation. If any attempt may have been applied, the error is
     /// `UnknownOutcome`.
-    fn conclude(&mut self) -> ErrorBody {
+    fn final_error(&mut self) -> ErrorBody {
         // Prefer an error that a node returned to a connection failure: it tells the caller more.
         let last = self.answer.take().or_else(|| self.trouble.take());
         let last = last.unwrap_or_else(|| {
@@ -336,7 +338,7 @@ impl Call<'_> {
 
     /// Sends the request to one node, and waits until there is an answer or another node should be
     /// asked.
-    async fn attempt(&mut self, link: &Arc<Link>) -> Try {
+    async fn attempt(&mut self, link: &Arc<Link>) -> AttemptResult {
         let lane = match link.lane() {
             Some(lane) => lane,
             // Boxed: the state of a handshake would make the future of every operation large.
@@ -350,14 +352,14 @@ impl Call<'_> {
                 .await
                 .is_err()
         {
-            return Try::NotSent(format!("{} does not read its requests", link.label()));
+            return AttemptResult::NotSent(format!("{} does not read its requests", link.label()));
         }
         self.tries += 1;
         tracing::trace!(node = link.label(), "asked");
         let started = Instant::now();
         let left = self.deadline.saturating_duration_since(started);
         if left.is_zero() {
-            return Try::NotSent("no time was left to send the request".to_owned());
+            return AttemptResult::NotSent("no time was left to send the request".to_owned());
         }
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
@@ -365,27 +367,27 @@ impl Call<'_> {
         let waiting = match lane.send(self.request) {
             Ok(waiting) => waiting,
             Err(SendError::Closed) => {
-                return Try::NotSent(format!("{}: the connection is gone", link.label()));
+                return AttemptResult::NotSent(format!("{}: the connection is gone", link.label()));
             }
             Err(SendError::Full(limit)) => {
                 let node = link.label();
                 let why = format!("limit {limit} is reached: {node} does not keep up");
-                return Try::Full(limit, why);
+                return AttemptResult::Full(limit, why);
             }
-            Err(SendError::Encode(error)) => return Try::Impossible(error.to_string()),
+            Err(SendError::Encode(error)) => return AttemptResult::Impossible(error.to_string()),
         };
-        let flight = Flight {
+        let flight = PendingAttempt {
             waiting,
             link: link.clone(),
             started,
-            counted: is_quick(self.request).then(|| link.begin(started)),
+            counted: is_latency_sample(self.request).then(|| link.begin(started)),
         };
         self.wait(flight).await
     }
 
     /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
     /// connecting and returns that answer as `Err`.
-    async fn dial(&mut self, link: &Arc<Link>) -> Result<Arc<Lane>, Try> {
+    async fn dial(&mut self, link: &Arc<Link>) -> Result<Arc<Lane>, AttemptResult> {
         let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
         tokio::pin!(dialling);
         let mut slow = self.slow.take();
@@ -406,19 +408,19 @@ impl Call<'_> {
         match dialled {
             Ok(Ok(lane)) => Ok(lane),
             Ok(Err(why)) if why.cause == DialCause::Refused => {
-                Err(Try::Denied(format!("{}: {why}", link.label())))
+                Err(AttemptResult::Denied(format!("{}: {why}", link.label())))
             }
-            Ok(Err(why)) => Err(Try::NotSent(format!("{}: {why}", link.label()))),
+            Ok(Err(why)) => Err(AttemptResult::NotSent(format!("{}: {why}", link.label()))),
             Err(_) => {
                 let why = format!("{}: no connection in time", link.label());
-                Err(Try::NotSent(why))
+                Err(AttemptResult::NotSent(why))
             }
         }
     }
 
-    /// Waits for the answer to an attempt. A read may return `Try::Slow` early, so that the caller
+    /// Waits for the answer to an attempt. A read may return `AttemptResult::Slow` early, so that the caller
     /// can ask a second node.
-    async fn wait(&mut self, flight: Flight) -> Try {
+    async fn wait(&mut self, flight: PendingAttempt) -> AttemptResult {
         // Hedge only reads, but not key listings: they are always slow, and a second listing would
         // read the same disks.
         let may_repeat = self.effect == Effect::Read && !matches!(self.request, Request::Keys(_));
@@ -429,7 +431,7 @@ impl Call<'_> {
         let stalled_at = flight.started + flight.link.limit() + more_time(self.request);
         let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
-        if matches!(outcome, Try::Slow)
+        if matches!(outcome, AttemptResult::Slow)
             && !(self.next_link().is_some() && self.may_try_again())
             && let Some(slow) = self.slow.take()
         {
@@ -439,28 +441,31 @@ impl Call<'_> {
     }
 
     /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
-    async fn wait_until(&mut self, mut flight: Flight, until: Instant) -> Try {
+    async fn wait_until(&mut self, mut flight: PendingAttempt, until: Instant) -> AttemptResult {
         let slow = self.slow.take();
-        let (frame, flight) = match either(&mut flight, slow, until).await {
+        let (frame, flight) = match first_answer(&mut flight, slow, until).await {
             Ended::This(frame) => (frame, flight),
             Ended::Slow(frame, slow) => (frame, slow),
             Ended::Time if self.deadline <= until => {
                 let why = format!("{} did not answer in time", flight.link.label());
-                return Try::Lost(why);
+                return AttemptResult::Lost(why);
             }
             Ended::Time => {
                 self.slow = Some(flight);
-                return Try::Slow;
+                return AttemptResult::Slow;
             }
         };
         let Some(frame) = frame else {
-            return Try::Lost(format!("{}: the connection was lost", flight.link.label()));
+            return AttemptResult::Lost(format!(
+                "{}: the connection was lost",
+                flight.link.label()
+            ));
         };
         self.received(frame, &flight)
     }
 
     /// Decodes an answer, and records its latency and its time.
-    fn received(&self, frame: Frame, flight: &Flight) -> Try {
+    fn received(&self, frame: Frame, flight: &PendingAttempt) -> AttemptResult {
         let now = Instant::now();
         if flight.counted.is_some() {
             let took = now - flight.started;
@@ -471,11 +476,11 @@ impl Call<'_> {
                 if let Response::Written(WriteReply { time_ms, .. })
                 | Response::Ring(RingReply { time_ms, .. }) = response
                 {
-                    self.pool.clock.heard(time_ms, flight.started, now);
+                    self.pool.clock.observe(time_ms, flight.started, now);
                 }
-                Try::Answer(response)
+                AttemptResult::Answer(response)
             }
-            Err(error) => Try::Lost(format!("{}: {error}", flight.link.label())),
+            Err(error) => AttemptResult::Lost(format!("{}: {error}", flight.link.label())),
         }
     }
 }
@@ -483,12 +488,16 @@ impl Call<'_> {
 /// What ended a wait: the current attempt, an earlier slow attempt, or the timeout.
 enum Ended {
     This(Option<Frame>),
-    Slow(Option<Frame>, Flight),
+    Slow(Option<Frame>, PendingAttempt),
     Time,
 }
 
 /// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
-async fn either(this: &mut Flight, slow: Option<Flight>, until: Instant) -> Ended {
+async fn first_answer(
+    this: &mut PendingAttempt,
+    slow: Option<PendingAttempt>,
+    until: Instant,
+) -> Ended {
     let both = async {
         let Some(mut slow) = slow else {
             return Ended::This(this.waiting.answer().await);
@@ -506,7 +515,7 @@ async fn either(this: &mut Flight, slow: Option<Flight>, until: Instant) -> Ende
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that
 /// involve all nodes do not: they wait for the slowest node.
-const fn is_quick(request: &Request) -> bool {
+const fn is_latency_sample(request: &Request) -> bool {
     matches!(
         request,
         Request::Get(_) | Request::Put(_) | Request::Delete(_)

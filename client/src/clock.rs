@@ -45,7 +45,7 @@ impl Estimate {
 impl ClusterClock {
     /// Records the time in the answer to a request that was `sent` then, in Unix milliseconds. Zero means
     /// that the node does not know it.
-    pub(crate) fn heard(&self, time_ms: u64, sent: Instant, now: Instant) {
+    pub(crate) fn observe(&self, time_ms: u64, sent: Instant, now: Instant) {
         let wall = wall_clock();
         let took = now.saturating_duration_since(sent);
         let mut estimate = self.estimate();
@@ -110,11 +110,11 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(clock.time_ms(start), 0, "nobody has told it");
-        clock.heard(1_000, start, start);
-        clock.heard(0, after(10), after(10));
-        clock.heard(11_000, after(10), after(20));
+        clock.observe(1_000, start, start);
+        clock.observe(0, after(10), after(10));
+        clock.observe(11_000, after(10), after(20));
         assert_eq!(clock.time_ms(after(30)), 31_000);
-        clock.heard(7_000, after(30), after(30));
+        clock.observe(7_000, after(30), after(30));
         assert_eq!(clock.time_ms(after(31)), 8_000);
     }
 
@@ -122,7 +122,7 @@ mod tests {
     fn the_time_is_asked_for_again_after_a_minute_or_a_suspend() {
         let clock = ClusterClock::default();
         let start = Instant::now();
-        clock.heard(1_000, start, start);
+        clock.observe(1_000, start, start);
         let known = clock.estimate().unwrap();
         assert!(known.is_fresh(start + FRESH_FOR, known.wall + FRESH_FOR));
         assert!(!known.is_fresh(start + FRESH_FOR * 2, known.wall));

@@ -103,7 +103,8 @@ impl Lane {
     pub(crate) fn start(
         connection: Connection,
         node: String,
-        (send, receive): (SendStream, RecvStream),
+        send: SendStream,
+        receive: RecvStream,
         reader: FrameReader,
         tracker: &TaskTracker,
         told_ring: impl Fn(&str, &[u8]) + Send + Sync + 'static,
@@ -138,7 +139,7 @@ impl Lane {
     }
 
     /// The shortest round-trip time that QUIC has measured on this connection.
-    pub(crate) fn distance(&self) -> Duration {
+    pub(crate) fn min_rtt(&self) -> Duration {
         self.connection.min_rtt()
     }
 
@@ -318,7 +319,7 @@ impl Lane {
                     }
                 }
             }
-            hand_out(self.takers(&mut frames, &told_ring)).await;
+            dispatch(self.match_answers(&mut frames, &told_ring)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
@@ -336,7 +337,11 @@ impl Lane {
 
     /// Pairs each answer frame with the caller that waits for it. Passes rings that the node sent
     /// unasked to `told_ring`.
-    fn takers(&self, frames: &mut Vec<Frame>, told_ring: impl Fn(&str, &[u8])) -> Vec<Answer> {
+    fn match_answers(
+        &self,
+        frames: &mut Vec<Frame>,
+        told_ring: impl Fn(&str, &[u8]),
+    ) -> Vec<Answer> {
         // Frames with id zero answer no request: the node sends them unasked.
         let told = frames.extract_if(.., |frame| frame.id == 0);
         for frame in told.filter(|frame| frame.kind == kind::RING_IS) {
@@ -355,7 +360,7 @@ type Answer = (oneshot::Sender<Frame>, Frame);
 
 /// Passes each answer to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
-async fn hand_out(answers: Vec<Answer>) {
+async fn dispatch(answers: Vec<Answer>) {
     let group = GROUP_GETS.max(answers.len().div_ceil(GROUPS_MAX));
     let mut gets = 0;
     for (taker, frame) in answers {
@@ -415,7 +420,7 @@ mod tests {
         let (takers, mut callers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| oneshot::channel()).unzip();
         let answers = takers.into_iter().map(|taker| (taker, frame.clone()));
-        let mut handing = pin!(hand_out(answers.collect()));
+        let mut handing = pin!(dispatch(answers.collect()));
         let mut groups = Vec::new();
         loop {
             let state = handing

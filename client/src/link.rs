@@ -49,7 +49,7 @@ pub(crate) enum DialCause {
 
 impl DialError {
     /// Returns the error for a client that cannot connect at all. `None` if another attempt may succeed.
-    pub(crate) fn lasting(&self, node: &str) -> Option<ConnectError> {
+    pub(crate) fn permanent(&self, node: &str) -> Option<ConnectError> {
         let message = format!("{node}: {self}");
         match self.cause {
             DialCause::Passing => None,
@@ -166,7 +166,8 @@ impl Link {
         if record.measured.is_none_or(|at| now >= at + MEASURE_EVERY)
             && let Some(lane) = self.lane.load().as_ref()
         {
-            (record.distance, record.measured) = (lane.distance(), Some(now));
+            record.distance = lane.min_rtt();
+            record.measured = Some(now);
         }
         // The latency estimate of an unused node decays towards zero, so use the network's round-trip
         // time as its lower bound.
@@ -206,7 +207,7 @@ impl Link {
     }
 
     /// Records that the node has refused a request because it is draining, so that routing avoids it.
-    pub(crate) fn sent_away(&self, now: Instant) {
+    pub(crate) fn mark_draining(&self, now: Instant) {
         self.record().drains = Some(now + SENT_AWAY);
     }
 

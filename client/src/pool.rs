@@ -35,7 +35,7 @@ use crate::{
     queue::{Queue, Timeout},
     routing::{Preference, scatter},
     runtime::IoRuntime,
-    table::{Dice, Route, Table},
+    table::{Route, RoutingInputs, Table},
     tls::Credentials,
     transport,
     transport::close,
@@ -138,7 +138,7 @@ impl Pool {
             Ok(result) => result?,
             Err(_) => return Err(pool.unreachable()),
         }
-        let upkeep = look_after(Arc::downgrade(&pool), pool.stop.clone());
+        let upkeep = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
         // A runtime that ends drops this task, which closes the client.
         let open = pool.stop.clone().drop_guard();
         pool.tracker.spawn(async move {
@@ -152,7 +152,7 @@ impl Pool {
         if let Some(pinned) = &self.pinned {
             let failed = |error: DialError| {
                 error
-                    .lasting(&pinned.label())
+                    .permanent(&pinned.label())
                     .unwrap_or_else(|| self.unreachable())
             };
             return self.dial(pinned).await.map(drop).map_err(failed);
@@ -226,7 +226,7 @@ impl Pool {
                 done = dials.join_next() => match done {
                     Some(Ok(Ok(lane))) => return Ok(lane),
                     Some(Ok(Err((node, error)))) => {
-                        denied = denied.or_else(|| error.lasting(&node));
+                        denied = denied.or_else(|| error.permanent(&node));
                         next = seeds.next();
                     }
                     Some(Err(_)) => next = seeds.next(),
@@ -301,10 +301,10 @@ impl Pool {
                 };
                 let connection = opened.connection;
                 let node = opened.reply.node;
-                let streams = opened.streams;
+                let (send, receive) = opened.streams;
                 let reader = opened.reader;
                 let tracker = &self.tracker;
-                let lane = Lane::start(connection, node, streams, reader, tracker, told_ring);
+                let lane = Lane::start(connection, node, send, receive, reader, tracker, told_ring);
                 link.opened(lane.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
                     self.tracker.spawn(refresh(self.clone(), lane.clone()));
@@ -335,11 +335,11 @@ impl Pool {
         }
         let table = self.table.load();
         let table = table.as_ref()?;
-        let dice = Dice {
+        let inputs = RoutingInputs {
             now: Instant::now(),
             word: scatter(self.seed()),
         };
-        let chosen = table.choose(&self.seeds, route, preference, tried, dice);
+        let chosen = table.choose(&self.seeds, route, preference, tried, inputs);
         chosen.cloned()
     }
 
@@ -382,7 +382,7 @@ impl Pool {
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
-            self.clock.heard(reply.time_ms, sent, Instant::now());
+            self.clock.observe(reply.time_ms, sent, Instant::now());
             return Ring::from_bytes(&reply.ring).map_err(|error| error.to_string());
         }
         if let Response::Error(body) = response {
@@ -514,7 +514,7 @@ async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
 }
 
 /// The background task that closes silent connections and reconnects to nodes, until the client is dropped.
-async fn look_after(pool: Weak<Pool>, stop: CancellationToken) {
+async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
     let mut ticks = interval(MAINTENANCE_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -128,11 +128,11 @@ impl Profile {
         if let Some(path) = env::var_os("QUORATE_PROFILE").filter(|path| !path.is_empty()) {
             return Self::load(path);
         }
-        let places = usual_places();
-        match places.iter().find(|path| path.exists()) {
+        let paths = search_paths();
+        match paths.iter().find(|path| path.exists()) {
             Some(path) => Self::load(path),
             None => Err(ProfileError::NotFound {
-                tried: places.iter().map(|p| p.display().to_string()).collect(),
+                tried: paths.iter().map(|p| p.display().to_string()).collect(),
             }),
         }
     }
@@ -144,14 +144,14 @@ impl Profile {
     }
 }
 
-fn usual_places() -> Vec<PathBuf> {
+fn search_paths() -> Vec<PathBuf> {
     let config = env::var_os("XDG_CONFIG_HOME")
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
         .or_else(|| env::home_dir().map(|home| home.join(".config")));
-    let mut places = vec![PathBuf::from("quorate-dev/client.toml")];
-    places.extend(config.map(|config| config.join("quorate/client.toml")));
-    places
+    let mut paths = vec![PathBuf::from("quorate-dev/client.toml")];
+    paths.extend(config.map(|config| config.join("quorate/client.toml")));
+    paths
 }
 
 #[cfg(test)]

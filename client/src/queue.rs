@@ -77,7 +77,7 @@ impl Queue {
     /// otherwise wait for a dead cluster many times over.
     pub(crate) fn record_progress(&self) {
         self.answered.fetch_add(1, Ordering::Relaxed);
-        self.retries.earn();
+        self.retries.deposit();
     }
 
     /// Waits for the turn of an operation that sends a value of `bytes`.

@@ -80,7 +80,7 @@ impl Budget {
     }
 
     /// Adds a fraction of a retry to the budget, after a successful request.
-    pub(crate) fn earn(&self) {
+    pub(crate) fn deposit(&self) {
         // Check and add are not atomic, so concurrent calls may slightly overfill the budget. That is
         // harmless.
         if self.0.load(Ordering::Relaxed) < BUDGET_TRIES * TRY {
@@ -136,7 +136,7 @@ mod tests {
         }
         assert!(!budget.spend());
         for _ in 0..TRY {
-            budget.earn();
+            budget.deposit();
         }
         assert!(budget.spend());
         assert!(!budget.spend());
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn the_budget_does_not_grow_beyond_its_start() {
         let budget = Budget::new();
-        (0..100).for_each(|_| budget.earn());
+        (0..100).for_each(|_| budget.deposit());
         let tries = 0..2 * BUDGET_TRIES;
         let spent = tries.take_while(|_| budget.spend()).count();
         assert_eq!(spent as u64, BUDGET_TRIES);

@@ -63,12 +63,12 @@ impl Table {
     /// True if `ring` is newer, or has the same epoch but other addresses.
     pub(crate) fn is_behind(&self, ring: &Ring) -> bool {
         let elsewhere = || {
-            let places = |member: &Member| (member.id, member.address.clone());
-            !ring
+            let id_and_address = |member: &Member| (member.id, member.address.clone());
+            !ring.members().iter().map(id_and_address).eq(self
+                .ring
                 .members()
                 .iter()
-                .map(places)
-                .eq(self.ring.members().iter().map(places))
+                .map(id_and_address))
         };
         let epoch = ring.epoch().get();
         self.epoch < epoch || self.epoch == epoch && elsewhere()
@@ -95,7 +95,7 @@ impl Table {
         route: Route<'_>,
         preference: Preference,
         tried: &[Arc<Link>],
-        dice: Dice,
+        inputs: RoutingInputs,
     ) -> Option<&'a Arc<Link>> {
         let mut known = Candidates::default();
         let fresh = |link: &&Arc<Link>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
@@ -106,15 +106,19 @@ impl Table {
                     self.ring
                         .first_in(&self.site, self.ring.partitions().of(token), ROUTED);
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
-                known.add(replicas.filter(fresh), true, dice.now);
-                if let Some(good) = known.good(preference, dice.word) {
+                known.add(replicas.filter(fresh), true, inputs.now);
+                if let Some(good) = known.good(preference, inputs.word) {
                     return Some(good);
                 }
                 let others = self.links.iter().filter(|(id, _)| !owners.contains(id));
-                known.add(others.map(|(_, link)| link).filter(fresh), false, dice.now);
+                known.add(
+                    others.map(|(_, link)| link).filter(fresh),
+                    false,
+                    inputs.now,
+                );
             }
             Route::Any => {
-                known.add(self.links().filter(fresh), true, dice.now);
+                known.add(self.links().filter(fresh), true, inputs.now);
             }
         }
         // Seeds (the addresses in the profile) lead to ring members too, so use them only if no
@@ -129,16 +133,16 @@ impl Table {
             .all(|one| one.health == Health::Down)
         {
             let seeds = seeds.iter().filter(fresh).filter(|seed| !asked(seed));
-            known.add(seeds, false, dice.now);
+            known.add(seeds, false, inputs.now);
         }
-        let best = pick(&known.candidates, preference, dice.word)?;
+        let best = pick(&known.candidates, preference, inputs.word)?;
         Some(known.links[best])
     }
 }
 
 /// The changing inputs for choosing a node: the current time and a random number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dice {
+pub(crate) struct RoutingInputs {
     pub(crate) now: Instant,
     pub(crate) word: u64,
 }
@@ -181,8 +185,8 @@ mod tests {
         Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap()
     }
 
-    fn dice(word: u64) -> Dice {
-        Dice {
+    fn inputs(word: u64) -> RoutingInputs {
+        RoutingInputs {
             now: Instant::now(),
             word: scatter(word),
         }
@@ -191,7 +195,7 @@ mod tests {
     fn all(table: &Table, seeds: &[Arc<Link>], route: Route<'_>) -> Vec<String> {
         let mut tried: Vec<Arc<Link>> = Vec::new();
         let first = Preference::First;
-        while let Some(link) = table.choose(seeds, route, first, &tried, dice(0)) {
+        while let Some(link) = table.choose(seeds, route, first, &tried, inputs(0)) {
             tried.push(link.clone());
         }
         tried.iter().map(|link| link.label()).collect()
@@ -214,7 +218,7 @@ mod tests {
 
     #[test]
     fn no_request_goes_to_another_site() {
-        let place = |member: &Member| {
+        let link_of = |member: &Member| {
             let site = if member.name.as_str() < "n5" {
                 "eu"
             } else {
@@ -222,7 +226,7 @@ mod tests {
             };
             member.clone().in_site(site).unwrap()
         };
-        let members = ring(6).members().iter().map(place).collect();
+        let members = ring(6).members().iter().map(link_of).collect();
         let ring = Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
         let table = Table::new(ring, "us", None);
         for route in [Route::Key("b", b"k"), Route::Any] {
@@ -237,7 +241,7 @@ mod tests {
         let table = Table::new(ring(3), MAIN_SITE, None);
         let route = Route::Key("b", b"k");
         let choose = |word| {
-            let link = table.choose(&[], route, Preference::Soonest, &[], dice(word));
+            let link = table.choose(&[], route, Preference::Soonest, &[], inputs(word));
             link.unwrap().clone()
         };
         let now = Instant::now();

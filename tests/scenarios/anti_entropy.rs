@@ -14,8 +14,8 @@ fn wide(seed: u64) -> Story {
 /// Returns whether all owners of each key hold the same record, and all Merkle trees agree.
 fn equal(story: &Story, keys: impl IntoIterator<Item = u32>) -> bool {
     let same = |key: u32| {
-        let place = usize::try_from(key).expect("a small number");
-        let owners = story.world.layout.owners[place].clone();
+        let position = usize::try_from(key).expect("a small number");
+        let owners = story.world.layout.owners[position].clone();
         let records: Vec<_> = owners
             .iter()
             .map(|&node| {
@@ -59,7 +59,7 @@ fn one_side_of_a_partition_wrote_a_thousand_keys() {
         let b = story.owner(key, 1);
         let node = if a == away { b } else { a };
         story.put(node, key, None);
-        let owners = (0..3).map(|place| story.owner(key, place));
+        let owners = (0..3).map(|position| story.owner(key, position));
         missed += u64::from(owners.into_iter().any(|owner| owner == away));
     }
     assert!(missed > 100);

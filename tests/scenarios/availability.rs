@@ -17,7 +17,7 @@ fn begin(seed: u64, nodes: usize, sloppy: bool) -> Story {
 }
 
 fn owners(story: &Story) -> [usize; 3] {
-    [0, 1, 2].map(|place| story.owner(KEY, place))
+    [0, 1, 2].map(|position| story.owner(KEY, position))
 }
 
 /// A replica with little disk space coordinates no put. Another replica does, whichever node the client
@@ -45,7 +45,7 @@ fn a_write_goes_to_a_replica_that_has_space() {
 #[test]
 fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     for (seed, nodes) in [(510, 5), (511, 6), (512, 7)] {
-        for (place, asked) in (0..nodes - 3).enumerate() {
+        for (position, asked) in (0..nodes - 3).enumerate() {
             let mut story = begin(seed, nodes, true);
             story.put(story.owner(KEY, 0), KEY, None);
             let owners = owners(&story);
@@ -56,7 +56,7 @@ fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
             let asked = others.nth(asked).expect("there are more nodes");
             let begun = story.world.now;
             let (op, answer) = story.put(asked, KEY, None);
-            assert_eq!(answer.ops(), [op], "{nodes} nodes, other {place}");
+            assert_eq!(answer.ops(), [op], "{nodes} nodes, other {position}");
             let took = (story.world.now - begun) / MS;
             assert!(took < 2_000, "{took} ms");
             for node in owners {

@@ -112,7 +112,7 @@ fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
         options.lww = lww;
         let mut story = Story::with(options);
         for key in 0..20 {
-            let owners: Vec<usize> = (0..3).map(|place| story.owner(key, place)).collect();
+            let owners: Vec<usize> = (0..3).map(|position| story.owner(key, position)).collect();
             let gateway = (0..5)
                 .find(|node| !owners.contains(node))
                 .expect("five nodes");

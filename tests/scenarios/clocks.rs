@@ -43,7 +43,7 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     let mut story = story(63);
     story.world.set_clocks(24 * HOUR_MS);
     story.wait(10_000);
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let first = story.prepare(KEY, false, None, Condition::None);
     // Move the write's send time a day ahead too, because real clients take their time from the nodes.
     story.world.history.ops[first.at()].started += 24 * HOUR_MS.unsigned_abs() * 1_000_000;

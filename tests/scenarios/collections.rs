@@ -174,8 +174,13 @@ fn a_waiter_that_has_no_time_for_all_deleted_items_gets_a_cursor() {
 }
 
 /// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.
-fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: impl FnMut(&Story)) {
-    let victim = story.owner(item, place);
+fn lose_until_repaired(
+    story: &mut Story,
+    position: usize,
+    item: u32,
+    mut watch: impl FnMut(&Story),
+) {
+    let victim = story.owner(item, position);
     assert!(story.world.lose(victim, item));
     let is_repaired = (0..6_000).any(|_| {
         story.wait(100);
@@ -183,7 +188,7 @@ fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: im
         story.world.stored(victim, item).is_some()
             && merkle::disagreement(&story.world.processes).is_none()
     });
-    assert!(is_repaired, "owner {place} still lacks item {item}");
+    assert!(is_repaired, "owner {position} still lacks item {item}");
 }
 
 #[test]
@@ -211,7 +216,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
 #[test]
 fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
     let mut story = with_a_collection(Options::calm(6));
-    let [victim, other, third] = [0, 1, 2].map(|place| story.owner(0, place));
+    let [victim, other, third] = [0, 1, 2].map(|position| story.owner(0, position));
     // Only one pair is left, so no other comparison repairs what this one leaves alone.
     story.world.crash(third, None);
     story.world.events = Some(Vec::new());
@@ -248,11 +253,11 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
 fn one_missing_item_is_repaired_without_listing_its_collection() {
     let mut story = with_a_collection(Options::calm(3));
     let items = in_order(&story);
-    for (place, item) in
-        (0..3).flat_map(|place| [(place, items[300]), (place, items[items.len() - 1])])
+    for (position, item) in
+        (0..3).flat_map(|position| [(position, items[300]), (position, items[items.len() - 1])])
     {
         let before = story.world.queries.leaf_keys;
-        lose_until_repaired(&mut story, place, item, |_| {});
+        lose_until_repaired(&mut story, position, item, |_| {});
         let listed = story.world.queries.leaf_keys - before;
         assert!(listed <= 16 * CHUNK, "{listed} keys were listed");
     }

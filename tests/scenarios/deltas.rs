@@ -15,7 +15,7 @@ const LARGE: usize = 100_000;
 const STRONG: &str = "counters";
 
 fn owners(story: &Story) -> [usize; 3] {
-    [0, 1, 2].map(|place| story.owner(KEY, place))
+    [0, 1, 2].map(|position| story.owner(KEY, position))
 }
 
 /// Runs `what`, and counts the writes to replicas until these have answered.

@@ -18,7 +18,8 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn with_long_timeouts(seed: u64, feed_ms: u64) -> Story {
     let mut options = Options::calm(seed);
-    (options.workload.timeout, options.data.feed_ms) = (Duration::from_secs(10), feed_ms);
+    options.workload.timeout = Duration::from_secs(10);
+    options.data.feed_ms = feed_ms;
     options.limits.tombstone_age = Duration::from_secs(20);
     Story::with(options)
 }
@@ -193,7 +194,7 @@ fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
 fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
     let mut story = with_long_timeouts(6, HOUR_MS);
     let cursor = after_a_snapshot(&mut story);
-    let [down, up] = [0, 1].map(|place| story.owner(KEY, place));
+    let [down, up] = [0, 1].map(|position| story.owner(KEY, position));
     story.world.crash(down, None);
     story.put(up, 1, None);
     let next = page(&mut story, up, &cursor).unwrap();
@@ -282,7 +283,7 @@ fn a_busy_log_does_not_keep_another_from_being_trimmed() {
 
 /// Returns the owners of the key, and another node.
 fn cast(story: &Story) -> ([usize; 3], usize) {
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     (
         owners,
         (0..5).find(|node| !owners.contains(node)).unwrap_or(0),

@@ -86,7 +86,7 @@ fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
 #[test]
 fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
     let mut story = story(332);
-    let owners: Vec<usize> = (0..3).map(|place| story.owner(KEY, place)).collect();
+    let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
     story.world.crash(other, None);
     delete(&mut story);
@@ -165,9 +165,9 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
 /// A write that arrives while the key's tombstone is being collected is not lost.
 #[test]
 fn a_write_that_meets_its_keys_gc_stays() {
-    for (seed, place) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
+    for (seed, position) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut story = story(seed);
-        let a = story.owner(KEY, place);
+        let a = story.owner(KEY, position);
         delete(&mut story);
         // Each seed sends the write at another moment of the garbage collection round.
         let pause = (seed - 340) * 250_000;
@@ -197,7 +197,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
 #[test]
 fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let mut story = story(335);
-    let owners: Vec<usize> = (0..3).map(|place| story.owner(KEY, place)).collect();
+    let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
     let mut last = None;
     for round in 0..334 {
         for &node in &owners {

@@ -13,7 +13,7 @@ fn sloppy(seed: u64) -> Options {
 }
 
 fn owners(story: &Story) -> [usize; 3] {
-    [0, 1, 2].map(|place| story.owner(KEY, place))
+    [0, 1, 2].map(|position| story.owner(KEY, position))
 }
 
 /// Returns the nodes that do not own the key.

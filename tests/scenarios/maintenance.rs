@@ -82,9 +82,9 @@ fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
 #[test]
 fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     let mut story = sleepy(174);
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let others: Vec<u32> = (1..200)
-        .filter(|key| (0..3).all(|place| owners.contains(&story.owner(*key, place))))
+        .filter(|key| (0..3).all(|position| owners.contains(&story.owner(*key, position))))
         .take(2)
         .collect();
     let keys = [KEY, others[0], others[1]];

@@ -49,14 +49,14 @@ fn a_member_that_moves_is_found_where_it_is() {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
-    for place in ["10.0.0.7:7400", "10.0.0.8:7400", "127.0.0.1:7400"] {
-        move_to(&mut story, b, place);
+    for position in ["10.0.0.7:7400", "10.0.0.8:7400", "127.0.0.1:7400"] {
+        move_to(&mut story, b, position);
         story.wait(8_000);
         assert_eq!(state(&story, a, b), Some(State::Down));
         story.world.start(b);
         story.wait(8_000);
         for by in 0..5 {
-            assert_eq!(address(&story, by, b), place, "as n{} sees it", by + 1);
+            assert_eq!(address(&story, by, b), position, "as n{} sees it", by + 1);
             assert_ne!(
                 state(&story, by, b),
                 Some(State::Down),
@@ -68,7 +68,7 @@ fn a_member_that_moves_is_found_where_it_is() {
         story.wait(3_000);
         story.world.start(a);
         story.wait(5_000);
-        assert_eq!(address(&story, a, b), place, "it is on disk");
+        assert_eq!(address(&story, a, b), position, "it is on disk");
     }
     assert_eq!(story.get(b, KEY, 3).ops(), [first]);
     story.end();
@@ -93,7 +93,7 @@ fn two_members_that_move_at_once_find_each_other() {
     story.end();
 }
 
-/// All nodes forget a long-dead member that never got a place in the ring, also a node that was down
+/// All nodes forget a long-dead member that never entered the ring, also a node that was down
 /// itself. They accept that member again when it joins.
 #[test]
 fn who_has_no_place_is_forgotten_after_a_while() {

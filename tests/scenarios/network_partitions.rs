@@ -42,7 +42,7 @@ fn cut(story: &mut Story, links: &Links) {
 }
 
 fn owners(story: &Story, key: u32) -> [usize; 3] {
-    [0, 1, 2].map(|place| story.owner(key, place))
+    [0, 1, 2].map(|position| story.owner(key, position))
 }
 
 /// During the network partition, every node still reaches one other node. So it accepts every sloppy write,

@@ -12,14 +12,14 @@ fn quarantine(story: &Story, node: usize) -> u64 {
     machine.map_or(0, |node| node.view().quarantine().0)
 }
 
-/// Puts a value, copies the data directory of the owner at `place`, deletes the value, and waits
+/// Puts a value, copies the data directory of the owner at `position`, deletes the value, and waits
 /// until its tombstone is collected. Returns the copy.
-fn copy_then_gc(story: &mut Story, place: usize) -> Image {
+fn copy_then_gc(story: &mut Story, position: usize) -> Image {
     let a = story.owner(KEY, 0);
     let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(5_000);
-    let node = story.owner(KEY, place);
+    let node = story.owner(KEY, position);
     let copy = story.world.processes[node].disk.snapshot();
     let seen = story.get(b, KEY, 3).seen();
     story.delete(b, KEY, seen);

@@ -24,7 +24,7 @@ fn begin(seed: u64, sloppy: bool) -> (Story, [usize; 3]) {
     options.sloppy = sloppy;
     options.workload.timeout = Duration::from_secs(3);
     let story = Story::with(options);
-    let replicas = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let replicas = [0, 1, 2].map(|position| story.owner(KEY, position));
     (story, replicas)
 }
 

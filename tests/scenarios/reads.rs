@@ -28,7 +28,7 @@ fn bytes_of_a_read(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let mut options = Options::calm(61);
     options.limits.full_max = full_max;
     let mut story = Story::with(options);
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let other = (0..5).find(|node| !owners.contains(node));
     let a = owners[0];
     let other = other.expect("there are five nodes");
@@ -63,7 +63,7 @@ fn a_large_value_is_sent_once_or_not_at_all() {
 fn a_version_that_the_whole_record_lacks_is_asked_for() {
     for seed in 62..66 {
         let mut story = begin(seed);
-        let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+        let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
         let (first, _) = story.put_large(a, KEY, None, LARGE);
         story.wait(1_000);
         story.world.isolate(c);
@@ -80,7 +80,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
 fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
     for slow in [1, 2] {
         let mut story = begin(60);
-        let [a, b] = [0, slow].map(|place| story.owner(KEY, place));
+        let [a, b] = [0, slow].map(|position| story.owner(KEY, position));
         let (op, _) = story.put(a, KEY, None);
         for _ in 0..600 {
             story.get(a, KEY, 2);
@@ -100,7 +100,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
 #[test]
 fn a_version_that_was_replaced_is_not_asked_for() {
     let mut story = begin(66);
-    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     let (_, answer) = story.put_large(a, KEY, None, LARGE);
     story.wait(1_500);
     story.world.isolate(c);

@@ -25,13 +25,13 @@ fn with_spares(seed: u64) -> Story {
 /// Reads and writes every key through these nodes in turn. Each read must show the last write.
 fn use_all(story: &mut Story, through: &[usize]) {
     for key in 0..KEYS {
-        let at = |place: usize| through[place % through.len()];
-        let place = usize::try_from(key).expect("a few");
-        let read = story.get(at(place), key, 2);
+        let at = |position: usize| through[position % through.len()];
+        let position = usize::try_from(key).expect("a few");
+        let read = story.get(at(position), key, 2);
         let seen = (!read.ops().is_empty()).then(|| read.seen());
-        let (op, answer) = story.put(at(place + 1), key, seen);
+        let (op, answer) = story.put(at(position + 1), key, seen);
         assert_eq!(answer.ops(), [op]);
-        assert_eq!(story.get(at(place + 2), key, 2).ops(), [op]);
+        assert_eq!(story.get(at(position + 2), key, 2).ops(), [op]);
     }
 }
 
@@ -67,10 +67,11 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
 #[test]
 fn a_majority_read_leaves_its_result_on_the_new_owners_too() {
     let mut options = Options::calm(12);
-    (options.spare, options.workload.keys) = (2, 60);
+    options.spare = 2;
+    options.workload.keys = 60;
     let mut story = Story::with(options);
     let keys: Vec<u32> = (0..60)
-        .filter(|key| (0..3).all(|place| story.owner(*key, place) != 4))
+        .filter(|key| (0..3).all(|position| story.owner(*key, position) != 4))
         .collect();
     for key in &keys {
         story.put(story.owner(*key, 0), *key, None);
@@ -416,14 +417,15 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
 #[test]
 fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
     let mut options = Options::calm(14);
-    (options.nodes, options.spare) = (3, 1);
+    options.nodes = 3;
+    options.spare = 1;
     options.workload.keys = usize::try_from(KEYS).expect("a few");
     let mut story = Story::with(options);
     let mut spare = 3;
     use_all(&mut story, &[0, 1, 2]);
-    for place in 0..3 {
-        let leaver = story.owner(0, place);
-        let stays = story.owner(0, (place + 1) % 3);
+    for position in 0..3 {
+        let leaver = story.owner(0, position);
+        let stays = story.owner(0, (position + 1) % 3);
         let digest = story.stage(stays, &[(Stage::Join, spare), (Stage::Leave, leaver)]);
         story.world.network.slow(Some(spare), 300);
         story.ring(stays, commit(&digest)).expect("it is agreed on");
@@ -431,7 +433,7 @@ fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
             use_all(&mut story, &[0, 1, 2, 3]);
         }
         story.world.network.slow(None, 1);
-        let owners = [0, 1, 2].map(|place| story.owner(0, place));
+        let owners = [0, 1, 2].map(|position| story.owner(0, position));
         assert!(owners.contains(&spare) && !owners.contains(&leaver));
         spare = leaver;
         use_all(&mut story, &owners);

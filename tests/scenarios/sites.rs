@@ -36,7 +36,9 @@ fn options_of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options 
         delay: DELAY,
         ..SiteOptions::of(nodes_in, counts, strong_counts)
     };
-    (options.nodes, options.sloppy, options.workload.keys) = (nodes_in.iter().sum(), true, 4_000);
+    options.nodes = nodes_in.iter().sum();
+    options.sloppy = true;
+    options.workload.keys = 4_000;
     options.workload.timeout = Duration::from_secs(3);
     options
 }
@@ -171,7 +173,9 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
 fn each_site_works_alone_after_all_its_nodes_have_restarted() {
     for (lww, strong_counts, agrees) in [(false, "eu=3", true), (true, "eu=3,us=2", false)] {
         let mut options = options("eu=3,us=3", strong_counts);
-        (options.lww, options.sloppy, options.strong.clients) = (lww, false, 1);
+        options.lww = lww;
+        options.sloppy = false;
+        options.strong.clients = 1;
         let mut story = Story::with(options);
         story.world.cut_site(0, true, true);
         for node in 0..6 {
@@ -412,10 +416,8 @@ fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
     (US..6).for_each(|node| story.world.network.set_cut(writer, node, true));
     let (op, _) = story.put(writer, 0, None);
     // Of each six requests, the last three ask for all sites.
-    (
-        story.world.options.sites.clients_in,
-        story.world.options.sites.everywhere,
-    ) = (vec![1], 2);
+    story.world.options.sites.clients_in = vec![1];
+    story.world.options.sites.everywhere = 2;
     assert!((0..6).any(|_| story.get(US, 0, 2).ops() == [op]));
 }
 
@@ -612,7 +614,7 @@ fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
     let mut options = options_of(&[5], "eu=3", "eu=3");
     options.strong.clients = 1;
     let mut story = Story::with(options);
-    let (old, _) = story.world.layout.strong_place(b"k");
+    let (old, _) = story.world.layout.strong_record_key(b"k");
     stage_placement(&mut story, STRONG_PLACEMENT, "eu=5");
     // The change cannot end while a member is down.
     story.world.crash(

@@ -39,7 +39,7 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
 #[test]
 fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
     let mut story = uncached(381);
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     for node in owners {
         story.world.hang_reads(node);
     }

@@ -62,7 +62,7 @@ fn a_lost_block_is_fetched_from_the_other_replicas() {
 #[test]
 fn lost_blocks_wait_for_the_replica_that_has_their_records() {
     let mut story = Story::begin(261);
-    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.crash(c, None);
@@ -93,7 +93,7 @@ fn a_record_found_under_another_key_is_damage() {
     let a = story.owner(KEY, 0);
     let (first, _) = story.put(a, KEY, None);
     let other = (1..200)
-        .find(|&key| (0..3).any(|place| story.owner(key, place) == a))
+        .find(|&key| (0..3).any(|position| story.owner(key, position) == a))
         .expect("a node has more than one key");
     story.put(a, other, None);
     story.wait(1_000);
@@ -126,7 +126,7 @@ fn a_full_disk_reads_on_and_reuses_no_dot() {
 #[test]
 fn a_full_replica_does_not_make_changed_keys_unreadable() {
     let mut story = Story::begin(281);
-    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
     let (_, mut answer) = story.put(owners[0], KEY, None);
     for full in owners {
         story.wait(1_500);
@@ -148,7 +148,7 @@ fn a_full_replica_does_not_make_changed_keys_unreadable() {
 #[test]
 fn siblings_of_many_bytes_are_a_key_like_any_other() {
     let mut story = Story::begin(282);
-    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     story.world.isolate(c);
     let mut ops = Vec::new();
     for _ in 0..8 {
@@ -170,14 +170,14 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
 fn nothing_is_acknowledged_when_all_disks_are_full() {
     let mut story = Story::begin(29);
     let a = story.owner(KEY, 0);
-    for place in 0..3 {
-        let node = story.owner(KEY, place);
+    for position in 0..3 {
+        let node = story.owner(KEY, position);
         story.world.processes[node].disk.set_full(true);
     }
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.code(), Some(ErrorCode::UnknownOutcome));
-    for place in 0..3 {
-        let node = story.owner(KEY, place);
+    for position in 0..3 {
+        let node = story.owner(KEY, position);
         story.world.processes[node].disk.set_full(false);
     }
     let again = story.send(a, op);
@@ -258,7 +258,7 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
     options.trees.audit_pause = Duration::from_secs(1);
     let mut story = Story::with(options);
     let b = story.owner(KEY, 1);
-    let owns = |story: &Story, key: u32| (0..3).any(|place| story.owner(key, place) == b);
+    let owns = |story: &Story, key: u32| (0..3).any(|position| story.owner(key, position) == b);
     let keys: Vec<u32> = (0..100).filter(|key| owns(&story, *key)).take(20).collect();
     let mut old = Vec::new();
     for &key in &keys {
@@ -285,7 +285,7 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
 fn two_damaged_copies_are_recovered_from_the_third() {
     for seed in 0..4 {
         let mut story = Story::begin(260 + seed);
-        let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+        let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
         let (op, _) = story.put(a, KEY, None);
         story.wait(1_000);
         for node in [a, b] {
@@ -306,7 +306,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     let mut options = Options::calm(268);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
-    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     story.world.isolate(c);
     story.put(a, KEY, None);
     for node in [a, b] {
@@ -333,7 +333,7 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
     let mut options = Options::calm(264);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
-    let [a, b, c] = [0, 1, 2].map(|place| story.owner(KEY, place));
+    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
     story.put(a, KEY, None);
     story.wait(1_000);
     for node in [a, b] {

@@ -49,7 +49,8 @@ impl Logs {
     /// Starts a ring of `members` nodes and three nodes that wait to join, and commits these ring changes.
     fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
         let mut options = Options::calm(seed);
-        (options.nodes, options.spare) = (members, 3);
+        options.nodes = members;
+        options.spare = 3;
         let mut logs = Self::with(options, n);
         let digest = logs.story.stage(0, changes);
         logs.story

@@ -98,7 +98,7 @@ fn tokens_rise_when_a_majority_is_rebuilt() {
 fn tokens_rise_through_a_forced_change() {
     let (mut story, nodes) = with_replicas(3);
     let before = token(&mut story, nodes[0]);
-    let removals = [0, 1, 2].map(|place| (Stage::Remove, nodes[place]));
+    let removals = [0, 1, 2].map(|position| (Stage::Remove, nodes[position]));
     for (_, node) in removals {
         story.world.crash(node, None);
     }

@@ -392,7 +392,7 @@ impl Options {
             .with_disk_races()
             .with_replacements()
             .with_availability()
-            .with_duels()
+            .with_contention()
             // These steps come last, because they depend on the options that all earlier steps have chosen.
             .without_late_retries()
             .with_full_keys()

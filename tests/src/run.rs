@@ -21,7 +21,7 @@ use bytes::Bytes;
 use quorate_wire::{KeysRequest, Request};
 
 use crate::{
-    clients::history::{OpIndex, place},
+    clients::history::{OpIndex, index_of},
     options::Options,
     oracle::{
         Broken, CheckResult, Excuses, bounds, convergence, durability, expiry, idempotence, latest,
@@ -125,7 +125,7 @@ impl World {
         while self.broken.is_none() && !self.is_at_rest() {
             self.let_back();
             if self.workload.waiting() == 0 {
-                self.give_up();
+                self.remove_dead_nodes();
             }
             if limit < self.now {
                 convergence::silent(
@@ -196,7 +196,7 @@ impl World {
             // The final reads skip some strong keys. So wait until the node's own audit of its Merkle tree
             // has found their damage.
             while self.strong.harmed.contains(&node)
-                && merkle::truth(&self.processes[node], self.now).is_err()
+                && merkle::check_against_store(&self.processes[node], self.now).is_err()
                 && self.broken.is_none()
                 && self.now < limit
             {
@@ -209,7 +209,7 @@ impl World {
             {
                 self.run_until(told);
             }
-            merkle::truth(&self.processes[node], self.now)?;
+            merkle::check_against_store(&self.processes[node], self.now)?;
         }
         Ok(())
     }
@@ -261,11 +261,11 @@ impl World {
     fn end_faults(&mut self) {
         self.faulty = false;
         self.network.heal();
-        self.workload.calm_down();
+        self.workload.stop_misbehaving();
         // The last requests must succeed, and a read begins again when a tombstone near its key is collected.
         self.options.workload.timeout += 40 * Duration::from_nanos(self.options.sites.delay);
         self.workload.set_timeout(self.options.workload.timeout);
-        self.strong.calm_down();
+        self.strong.stop_misbehaving();
         for node in 0..self.processes.len() {
             self.resume_reads(node);
             let process = &mut self.processes[node];
@@ -462,7 +462,7 @@ impl World {
             .collect();
         if self.options.lww {
             let held = |key| {
-                let owner = self.layout.owners[place(key)][0];
+                let owner = self.layout.owners[index_of(key)][0];
                 let latest = self.session.latest.as_ref();
                 self.record(owner, key)
                     .and_then(|record| record.version_set.stamp())

@@ -122,10 +122,10 @@ impl Story {
         self.has_reported(node, |event| *event == Event::Reached(mark))
     }
 
-    /// Returns the node at a place of a key's preference list.
+    /// Returns the node at a position of a key's preference list.
     #[must_use]
-    pub fn owner(&self, key: u32, place: usize) -> usize {
-        self.world.layout.owners[crate::clients::history::place(key)][place]
+    pub fn owner(&self, key: u32, position: usize) -> usize {
+        self.world.layout.owners[crate::clients::history::index_of(key)][position]
     }
 
     /// Lets this many milliseconds pass.

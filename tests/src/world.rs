@@ -370,7 +370,7 @@ impl World {
                     self.inject(fault);
                 }
             }
-            Event::FaultEnd(fault_end) => self.relieve(fault_end),
+            Event::FaultEnd(fault_end) => self.end_fault(fault_end),
             Event::Audit => {
                 self.audit();
                 self.queue.plan(self.now + AUDIT_INTERVAL, Event::Audit);
@@ -457,7 +457,7 @@ impl World {
 
     fn operate(&mut self) {
         let config = Arc::clone(self.rings.newest());
-        if !self.give_up()
+        if !self.remove_dead_nodes()
             && let Some(request) = self.operator.ask(&config)
         {
             self.ask_ring(request);
@@ -643,11 +643,11 @@ impl World {
                 Output::Send { to, message, .. } => self.say(node, &machine, to, message),
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
                 Output::Store(command) => self.store(node, command),
-                Output::Meet(member) => {
+                Output::Connect(member) => {
                     let links = &mut self.processes[node].links;
                     links.insert(member.id, member.address);
                 }
-                Output::Part(member) => {
+                Output::Disconnect(member) => {
                     self.processes[node].links.remove(&member);
                 }
                 Output::Event(event) => {

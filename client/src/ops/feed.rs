@@ -164,7 +164,7 @@ impl Feed {
     }
 
     /// As [`next`](Self::next), but outlasts nodes that are down or overloaded.
-    async fn insist(&mut self) -> Result<FeedPage> {
+    async fn next_with_retries(&mut self) -> Result<FeedPage> {
         let mut backoff = Backoff::new(self.target.client.pool.seed());
         loop {
             match self.next().await {
@@ -179,7 +179,7 @@ impl Feed {
     /// Returns the pages as a stream. It outlasts nodes that are down, and ends after any other error.
     pub fn stream(self) -> impl Stream<Item = Result<FeedPage>> + Send + Unpin + 'static {
         Box::pin(stream::try_unfold(self, async |mut feed: Self| {
-            Ok(Some((feed.insist().await?, feed)))
+            Ok(Some((feed.next_with_retries().await?, feed)))
         }))
     }
 
@@ -195,7 +195,7 @@ impl Feed {
                 sink.save(None).await?;
                 sink.begin().await?;
             }
-            let page = match self.insist().await {
+            let page = match self.next_with_retries().await {
                 Err(error) if error.code() == ErrorCode::Resync => continue,
                 page => page?,
             };

@@ -54,7 +54,7 @@ pub struct LockGuard {
 
 /// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
 /// The `permit` is for the first attempt only, so that a lock without a majority holds up nobody else.
-async fn insist<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
+async fn send_until_known<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
 where
     Write<Kind>: Clone,
 {
@@ -176,7 +176,7 @@ impl Lock {
             sleep(self.lease).await;
         };
         let token = tokio::select! {
-            token = insist(self.put().if_absent(), permit) => token?,
+            token = send_until_known(self.put().if_absent(), permit) => token?,
             () = expired => return Ok(None),
         };
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
@@ -212,7 +212,10 @@ impl Lock {
     fn guard(&self, token: u64, sent: Instant) -> LockGuard {
         let (held, held_until) = watch::channel(self.holds_until(sent));
         let released = CancellationToken::new();
-        let renewer = self.spawn(self.clone().keep(token, sent, held, released.clone()));
+        let renewer = self.spawn(
+            self.clone()
+                .keep_renewing(token, sent, held, released.clone()),
+        );
         LockGuard {
             token,
             held_until,
@@ -222,7 +225,7 @@ impl Lock {
     }
 
     /// Renews the lock until it is released. Dropping `held` tells the holder that it is over.
-    async fn keep(
+    async fn keep_renewing(
         self,
         mut version: u64,
         mut sent: Instant,
@@ -239,7 +242,11 @@ impl Lock {
             }
             let until = self.holds_until(sent);
             let now = Instant::now();
-            let renewal = timeout_at(until, insist(self.put().if_version(version), None)).await;
+            let renewal = timeout_at(
+                until,
+                send_until_known(self.put().if_version(version), None),
+            )
+            .await;
             // A process that was paused may have renewed in time for the nodes, but not for its own promise.
             let renewal = renewal.ok().filter(|_| Instant::now() < until);
             version = renewal.ok_or_else(Error::lock_lost)??;
@@ -253,7 +260,7 @@ impl Lock {
 
     /// Deletes only this holder's version: after the lease, another one may have the lock.
     async fn delete(&self, version: u64) -> Result<()> {
-        insist(
+        send_until_known(
             Delete::delete(self.target.clone(), &self.key).if_version(version),
             None,
         )

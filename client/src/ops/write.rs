@@ -158,7 +158,8 @@ impl Put {
     }
 
     const fn expiry(mut self, ttl_ms: Option<u64>, at_ms: Option<u64>) -> Self {
-        (self.request.ttl_ms, self.request.expires_at_ms) = (ttl_ms, at_ms);
+        self.request.ttl_ms = ttl_ms;
+        self.request.expires_at_ms = at_ms;
         self
     }
 }
@@ -209,7 +210,8 @@ impl<Kind> Write<Kind> {
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         self.is_contradictory |= self.request.condition == Condition::IfMatch;
         self.request.context = context.into().map(|context| context.as_bytes().clone());
-        (self.has_own_context, self.reads_first) = (true, false);
+        self.has_own_context = true;
+        self.reads_first = false;
         self
     }
 

@@ -35,7 +35,7 @@ struct Floor {
 
 /// The error of a read that misses versions which the session has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Less;
+pub(crate) struct StaleRead;
 
 /// The error of a write to a key for which the session holds too many causal contexts. A read must
 /// merge them first.
@@ -83,10 +83,10 @@ impl Seen {
         name: &BucketKey,
         sent: &[Mark],
         context: Option<&Context>,
-    ) -> Result<(), Less> {
+    ) -> Result<(), StaleRead> {
         let Some(context) = context else {
             if sent.iter().any(|mark| !mark.settled) {
-                return Err(Less);
+                return Err(StaleRead);
             }
             // All replicas agree that the key is unknown: it was deleted, and its tombstone
             // collected.
@@ -274,7 +274,7 @@ mod tests {
         };
         seen.wrote(&k, None, hinted);
         let sent = seen.marks(&k);
-        assert_eq!(seen.read(&k, &sent, None), Err(Less));
+        assert_eq!(seen.read(&k, &sent, None), Err(StaleRead));
         assert_eq!(seen.marks(&k), sent);
         seen.read(&k, &sent, Some(&context("3"))).unwrap();
         assert_eq!(seen.marks(&k), [mark("3")]);

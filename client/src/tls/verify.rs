@@ -28,7 +28,7 @@ use super::{
 
 /// Why a certificate from the right CA is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Unacceptable {
+enum CertificateRefusal {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("the certificate belongs to another cluster")]
@@ -39,8 +39,8 @@ enum Unacceptable {
     Name { expected: String, found: String },
 }
 
-impl From<Unacceptable> for Error {
-    fn from(why: Unacceptable) -> Self {
+impl From<CertificateRefusal> for Error {
+    fn from(why: CertificateRefusal) -> Self {
         CertificateError::Other(OtherError(Arc::new(why))).into()
     }
 }
@@ -69,15 +69,15 @@ impl ServerVerifier {
         }
     }
 
-    fn check(&self, identity: Identity) -> Result<(), Unacceptable> {
+    fn check(&self, identity: Identity) -> Result<(), CertificateRefusal> {
         if identity.cluster != self.cluster {
-            return Err(Unacceptable::Cluster);
+            return Err(CertificateRefusal::Cluster);
         }
         if identity.role != Role::Node {
-            return Err(Unacceptable::NotANode(identity.role));
+            return Err(CertificateRefusal::NotANode(identity.role));
         }
         match &self.expected_name {
-            Some(expected) if *expected != identity.name => Err(Unacceptable::Name {
+            Some(expected) if *expected != identity.name => Err(CertificateRefusal::Name {
                 expected: expected.clone(),
                 found: identity.name,
             }),
@@ -102,7 +102,7 @@ impl ServerCertVerifier for ServerVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
-        let identity = Identity::of(end_entity).map_err(Unacceptable::from)?;
+        let identity = Identity::of(end_entity).map_err(CertificateRefusal::from)?;
         self.check(identity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -167,9 +167,9 @@ impl ClientCertVerifier for ClientVerifier {
         let verified = self
             .webpki
             .verify_client_cert(end_entity, intermediates, now)?;
-        let identity = Identity::of(end_entity).map_err(Unacceptable::from)?;
+        let identity = Identity::of(end_entity).map_err(CertificateRefusal::from)?;
         if identity.cluster != self.cluster {
-            return Err(Unacceptable::Cluster.into());
+            return Err(CertificateRefusal::Cluster.into());
         }
         Ok(verified)
     }

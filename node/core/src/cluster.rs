@@ -52,7 +52,8 @@ pub(crate) mod owners;
 pub(crate) mod peers;
 pub mod pending;
 
-/// A smaller site does not vouch for its own processes and clocks: one node would outvote no other.
+/// The fewest members with which a site works alone. In a smaller site, no majority could outvote a node with
+/// a wrong clock or an outdated data directory.
 const SITE_MEMBERS_MIN: usize = 3;
 /// The address that clients get for a removed member while its data still moves. Nobody can dial it.
 const NO_ADDRESS: &str = "0.0.0.0:0";
@@ -220,7 +221,7 @@ impl Cluster {
     }
 
     /// Handles gossip of another node.
-    pub(crate) fn hear_gossip(&mut self, from: NodeId, message: GossipMessage) {
+    pub(crate) fn handle_gossip(&mut self, from: NodeId, message: GossipMessage) {
         self.gossip.handle_message(self.now.mono, from, message);
     }
 
@@ -311,7 +312,7 @@ impl Cluster {
     }
 
     /// Returns the members of the ring that this node does not reach.
-    pub(crate) fn out_of_reach(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         members.filter(|node| !self.reaches(*node))
     }
@@ -319,12 +320,12 @@ impl Cluster {
     /// True if this node reaches more than half of the ring's members, or of a site that can work alone. It
     /// reaches itself.
     pub(crate) fn reaches_majority(&self) -> bool {
-        2 * self.out_of_reach().count() < self.ring.members().len()
+        2 * self.unreachable_members().count() < self.ring.members().len()
             || self.is_majority_of_site(|node| self.reaches(node))
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.
-    pub(crate) fn advice(&self) -> &'static str {
+    pub(crate) fn unreachable_advice(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
         if others.any(|member| self.reaches(member.id)) {
             "They are down or cut off: start them, or ask another node"
@@ -334,8 +335,8 @@ impl Cluster {
     }
 
     /// Sends the heartbeats that are due.
-    pub(crate) fn beat(&mut self, out: &mut Outbox) {
-        let mut peers = self.everybody_else();
+    pub(crate) fn send_heartbeats(&mut self, out: &mut Outbox) {
+        let mut peers = self.all_peers();
         peers.retain(|node| !self.is_barred(*node));
         self.heartbeats.timeout(out, self.now.mono, &peers);
     }
@@ -361,7 +362,7 @@ impl Cluster {
     }
 
     /// Returns a member of the ring with its current address.
-    pub(crate) fn located(&self, member: &Member) -> Member {
+    pub(crate) fn with_current_address(&self, member: &Member) -> Member {
         let mut member = member.clone();
         if let Some(address) = self.addresses.address(member.id) {
             address.clone_into(&mut member.address);
@@ -412,7 +413,7 @@ impl Cluster {
     }
 
     /// Returns another site among those of `replicas`, in which this node reaches none of them.
-    fn silent_site(&self, replicas: &[NodeId]) -> Option<&str> {
+    fn unreachable_site(&self, replicas: &[NodeId]) -> Option<&str> {
         let remote = replicas
             .iter()
             .filter(|node| self.is_in_remote_site(**node));
@@ -441,7 +442,7 @@ impl Cluster {
         let all = replicas.len();
         let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
             format!("; the bucket has no replicas in site {}", self.site())
-        } else if let Some(site) = self.silent_site(replicas) {
+        } else if let Some(site) = self.unreachable_site(replicas) {
             format!(", or ask for fewer sites, to do without {site}")
         } else if needed > 1 {
             format!(", or ask for fewer with a lower {what}")
@@ -461,14 +462,14 @@ impl Cluster {
              {}){outcome}. {}{fewer}",
             self.name(self.me),
             down.join(", "),
-            self.advice(),
+            self.unreachable_advice(),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 }
 
 /// True if the node is in the ring, or is joining or leaving it.
-pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
+pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
     match config.phase {
         Phase::Stable => config.ring.member(node).is_some(),
         Phase::Moving | Phase::Switched => config.member(node).is_some(),

@@ -124,7 +124,7 @@ pub enum Message {
     Replicate {
         /// The request's id, which [`Message::Replicated`] repeats.
         id: RpcId,
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
@@ -154,7 +154,7 @@ pub enum Message {
     Fetch {
         /// The request's id, which [`Message::Fetched`] repeats.
         id: RpcId,
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The key, and what the reply may leave out.
         request: Fetch,
@@ -264,7 +264,7 @@ pub enum Message {
     Strong {
         /// The request's id, which [`Message::StrongVoted`] repeats.
         id: RpcId,
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The request of phase 1 or 2.
         request: StrongRequest,
@@ -386,7 +386,7 @@ pub struct AnnounceAnswer {
     pub mark: u64,
     /// Whether the process may continue under the data directory's UUID.
     pub opinion: DirectoryVerdict,
-    /// The epoch (version number) of the answering node's cluster configuration.
+    /// The epoch of the answering node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the node that answers counts towards read quorums.
     pub counts: bool,

@@ -182,19 +182,21 @@ impl Node {
                         .handle_read(self.shared.out.tickets(), ticket, value);
                 }
             }
-            Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
-                Some(then) => self.parts.written(&mut self.shared, ticket, then),
-                None => {
-                    self.shared
-                        .replica
-                        .handle_written(self.shared.out.tickets(), ticket, durable)
+            Completion::Written { ticket, durable } => {
+                match self.shared.out.take_continuation(ticket) {
+                    Some(then) => self.parts.written(&mut self.shared, ticket, then),
+                    None => self.shared.replica.handle_written(
+                        self.shared.out.tickets(),
+                        ticket,
+                        durable,
+                    ),
                 }
-            },
+            }
             Completion::Full { ticket } => {
                 self.shared.out.event(Event::Refused {
                     limit: Limit::DiskFull,
                 });
-                let then = self.shared.out.was_written(ticket);
+                let then = self.shared.out.take_continuation(ticket);
                 let cx = &mut self.shared.cx();
                 match then {
                     Some(Continuation::Identity(identity)) => {
@@ -203,7 +205,7 @@ impl Node {
                     Some(Continuation::Quarantine) => {
                         self.parts.directory.quarantine_not_written(cx)
                     }
-                    Some(Continuation::CameBack(left)) => restore_away(cx, left),
+                    Some(Continuation::AwayCleared(left)) => restore_away(cx, left),
                     Some(Continuation::Stamps) => {
                         self.shared.clock.written(ticket, false);
                     }
@@ -254,7 +256,7 @@ impl Node {
             let output = self.shared.out.poll_output()?;
             // After a failure of the store, only events leave the node.
             let is_muted = self.parts.failed && !matches!(output, Output::Event(_));
-            if !is_muted && !self.shared.cluster.withholds(&output) {
+            if !is_muted && !self.shared.cluster.targets_barred_node(&output) {
                 return Some(output);
             }
         }
@@ -303,7 +305,7 @@ impl Node {
                 }
                 self.shared.out.push(Output::Store(command));
             }
-            if let Some(event) = self.shared.out.poll_first() {
+            if let Some(event) = self.shared.out.poll_urgent_event() {
                 self.parts.dispatch(&mut self.shared, event);
             } else if let Some((caller, location, done)) = self.shared.replica.poll_done() {
                 self.parts
@@ -373,9 +375,9 @@ impl Node {
     /// Tells the node, at startup, its own address and the known nodes outside the ring.
     pub fn handle_known(&mut self, known: &KnownMembers) {
         let Shared { cluster, out, .. } = &mut self.shared;
-        cluster.recall(out, known);
+        cluster.load_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.parts.directory.recall(incarnations);
+            self.parts.directory.load_incarnations(incarnations);
         }
         self.pump();
         let Shared { cluster, out, .. } = &mut self.shared;
@@ -391,8 +393,8 @@ impl Node {
         if cluster.config.removed.contains(&from) {
             return;
         }
-        cluster.take_members(out, &welcome.members);
-        RingChange::learn_bytes(
+        cluster.merge_members(out, &welcome.members);
+        RingChange::learn_encoded(
             &mut self.shared.cx(),
             &mut self.parts.directory,
             &welcome.config,
@@ -405,7 +407,7 @@ impl Node {
     /// # Errors
     ///
     /// `unavailable` while this node is not ready; `conflict` if a member of the ring is up at
-    /// another address; `overloaded` if too many nodes wait for a place.
+    /// another address; `overloaded` if too many nodes are pending.
     pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
         self.shared.cluster.now = now;
         if !self.view().is_ready() || self.view().is_barred(self.shared.cluster.me) {

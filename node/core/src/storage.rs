@@ -5,7 +5,6 @@
 use bytes::Bytes;
 
 mod command;
-pub(crate) mod fact;
 pub mod feed;
 pub mod format;
 pub mod gap;
@@ -13,6 +12,7 @@ pub mod gc_epochs;
 pub mod identity;
 pub mod index;
 pub mod json;
+pub(crate) mod metadata;
 pub mod pieces;
 pub mod quarantine;
 pub(crate) mod ring;
@@ -22,7 +22,7 @@ pub mod trie;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
-    AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
+    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
 pub use scan::Bounds;
 

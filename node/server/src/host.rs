@@ -494,8 +494,8 @@ impl Host {
                             .push(Outgoing::Message(link.clone(), class, message));
                     }
                 }
-                Output::Meet(member) => self.ensure_link(inner, &member),
-                Output::Part(node) => {
+                Output::Connect(member) => self.ensure_link(inner, &member),
+                Output::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {
                         link.replace();
                     }

@@ -387,13 +387,13 @@ async fn send<Kind>(
     }
     tools::write(write)
         .await
-        .map_err(|error| unwritten(error, again))
+        .map_err(|error| write_failure(error, again))
 }
 
 /// Converts the error of a write. If the write may have been applied, the message shows how to repeat
 /// it as the same operation. The message spells out the context, because `--context last` may mean
 /// another context by then.
-fn unwritten(error: Error, again: &str) -> Failure {
+fn write_failure(error: Error, again: &str) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
     if let Retry::SameOperation(id) = retry {
@@ -423,8 +423,10 @@ impl WriteOptions {
     async fn send<Kind>(
         &self,
         client: &Client,
-        (bucket, key): (&str, &Name),
-        (write, seen): (Write<Kind>, Option<Context>),
+        bucket: &str,
+        key: &Name,
+        write: Write<Kind>,
+        seen: Option<Context>,
         out: &mut Out,
     ) -> Result<(), Failure> {
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
@@ -479,7 +481,7 @@ impl WriteOptions {
                 seen = Some(context);
             }
         }
-        self.send(client, (bucket, key), (delete, seen), out).await
+        self.send(client, bucket, key, delete, seen, out).await
     }
 }
 
@@ -496,10 +498,10 @@ impl PutArgs {
         let put = self
             .expiry
             .apply(put.content_type(self.content_type.clone()));
-        let put = self
+        let (put, seen) = self
             .options
             .apply(put, |text| context(text, client, bucket, key))?;
-        self.options.send(client, (bucket, key), put, out).await
+        self.options.send(client, bucket, key, put, seen, out).await
     }
 }
 
@@ -560,10 +562,10 @@ impl MemberArgs {
         let bucket = self.bucket.as_str();
         let key = &self.name()?;
         let add = client.add(bucket, &key.key, &key.sort);
-        let add = self
+        let (add, seen) = self
             .options
             .apply(add, |text| context(text, client, bucket, key))?;
-        self.options.send(client, (bucket, key), add, out).await
+        self.options.send(client, bucket, key, add, seen, out).await
     }
 
     async fn remove(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {

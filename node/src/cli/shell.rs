@@ -50,7 +50,7 @@ pub(crate) async fn run(
             tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => note("interrupted"),
-                () = shell.obey(&text) => {}
+                () = shell.run_typed(&text) => {}
             }
         }
     }
@@ -115,7 +115,7 @@ impl Shell {
     }
 
     /// Runs a command typed at the terminal, and prints its output.
-    pub(crate) async fn obey(&mut self, text: &[u8]) {
+    pub(crate) async fn run_typed(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
             Ok(ShellLine::Nothing) => return,
             Ok(ShellLine::Help(help)) => (line(&help), self.format),

@@ -95,7 +95,8 @@ pub(crate) fn scan<V, E, I: DoubleEndedIterator<Item = Result<(Bytes, V, usize),
             if passed < JUMP_AFTER_BYTES {
                 return Ok(None);
             }
-            (entries, passed) = (open(&successor(&key)), 0);
+            entries = open(&successor(&key));
+            passed = 0;
             Ok(Some((key, Bytes::new())))
         });
         match item {
@@ -132,7 +133,7 @@ pub struct Opened {
     pub sequence: u64,
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
-    /// [`AMNESIA_KEY`](quorate_core::storage::AMNESIA_KEY).
+    /// [`DATA_LOSS_KEY`](quorate_core::storage::DATA_LOSS_KEY).
     pub amnesia: Option<LostWrites>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
     pub refused: Option<Refused>,

@@ -39,7 +39,7 @@ use std::{fmt, io, path::Path};
 
 use bytes::Bytes;
 use fjall::{Database, Keyspace};
-use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
+use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
 
 pub use self::{database::FjallOptions, reader::FjallReader};
 use self::{
@@ -188,7 +188,7 @@ impl FjallEngine {
         if let Some(reason) = loss {
             let write = Write::Put {
                 table: Table::Meta,
-                key: Bytes::from_static(AMNESIA_KEY),
+                key: Bytes::from_static(DATA_LOSS_KEY),
                 value: Bytes::from(reason),
             };
             let stored = engine
@@ -198,7 +198,7 @@ impl FjallEngine {
         }
         let reason = engine
             .load_meta()
-            .and_then(|()| engine.get(Table::Meta, AMNESIA_KEY));
+            .and_then(|()| engine.get(Table::Meta, DATA_LOSS_KEY));
         let reason = reason.map_err(|error| OpenError::io(&path, &error))?;
         let amnesia = reason.map(|reason| LostWrites {
             reason: String::from_utf8_lossy(&reason).into_owned(),

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    AMNESIA_KEY, Table, Unreadable, Write,
+    DATA_LOSS_KEY, Table, Unreadable, Write,
     gap::{GAP_PREFIX, Gap, token_of},
     pieces,
 };
@@ -160,7 +160,7 @@ impl MemoryEngine {
             let reason = format!("the engine is at commit {sequence}, its mark at {mark}");
             self.image.put(
                 Table::Meta,
-                Bytes::from_static(AMNESIA_KEY),
+                Bytes::from_static(DATA_LOSS_KEY),
                 Bytes::from(reason),
             );
             self.image.sequence = mark;
@@ -171,7 +171,7 @@ impl MemoryEngine {
         opened.amnesia = self
             .image
             .table(Table::Meta)
-            .get(AMNESIA_KEY)
+            .get(DATA_LOSS_KEY)
             .map(|reason| LostWrites {
                 reason: String::from_utf8_lossy(reason).into_owned(),
             });
@@ -277,7 +277,7 @@ impl MemoryEngine {
         self.sync();
     }
 
-    /// Returns the token ranges that the `Meta` table notes as lost.
+    /// Returns the token ranges that the `Meta` table records as lost.
     pub fn gaps(&self) -> impl Iterator<Item = Gap> {
         let from = self
             .image
@@ -387,7 +387,7 @@ impl Engine for MemoryEngine {
         if value.is_none() && table == Table::Objects {
             self.gaps().try_for_each(|gap| gap.check_absent(key))?;
         }
-        Ok(value.map(|value| self.image.whole(table, key, value)))
+        Ok(value.map(|value| self.image.with_pieces(table, key, value)))
     }
 
     fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
@@ -409,7 +409,7 @@ impl Engine for MemoryEngine {
                 })
         };
         engine::scan(bounds, range, |key, value| {
-            Ok(Some(self.image.whole(table, key, value)))
+            Ok(Some(self.image.with_pieces(table, key, value)))
         })
     }
 
@@ -453,7 +453,7 @@ impl Image {
     }
 
     /// Returns a stored value, with its pieces if it is a record. Unreadable pieces are left out.
-    fn whole(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
+    fn with_pieces(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
         let get = |table, key: &[u8]| {
             let found = self.table(table).get(key).cloned();
             (!self.is_unreadable(table, key)).then_some(found).ok_or(())
@@ -555,7 +555,7 @@ mod tests {
         assert_eq!(get(&engine, "b"), None);
         engine.kill();
         assert!(engine.reopen().amnesia.is_some());
-        let key = Bytes::from_static(AMNESIA_KEY);
+        let key = Bytes::from_static(DATA_LOSS_KEY);
         engine
             .commit(
                 &[Write::Delete {

@@ -147,7 +147,7 @@ impl<E: Engine> Worker<E> {
             return Err(CommitError::Failed(reason.clone()));
         }
         let outcome = self.engine.flush();
-        self.note(&outcome);
+        self.record_failure(&outcome);
         outcome
     }
 
@@ -177,11 +177,11 @@ impl<E: Engine> Worker<E> {
             return Ok(());
         }
         let outcome = self.engine.commit(&self.batch[writes], persist);
-        self.note(&outcome);
+        self.record_failure(&outcome);
         outcome
     }
 
-    fn note(&mut self, outcome: &Result<(), CommitError>) {
+    fn record_failure(&mut self, outcome: &Result<(), CommitError>) {
         match outcome {
             Ok(()) | Err(CommitError::Full) => {}
             Err(CommitError::Failed(reason)) => self.poisoned = Some(reason.clone()),

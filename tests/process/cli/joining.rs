@@ -47,7 +47,7 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
         assert_eq!(states(&status.json), waiting, "as n{number} sees it");
     }
 
-    // The cluster still knows the member that waits for a place in the ring, after all nodes were killed.
+    // The cluster still knows the member that waits to enter the ring, after all nodes were killed.
     for number in 1..=4 {
         dev.node("kill", number);
     }

@@ -92,7 +92,8 @@ fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
         while calls == 0 || cursor != 0 {
             let reply = redis.ask(&format!("SCAN {cursor}"));
             let (next, page): (String, Vec<String>) = serde_json::from_value(reply).unwrap();
-            (cursor, calls) = (next.parse().unwrap(), calls + 1);
+            cursor = next.parse().unwrap();
+            calls = calls + 1;
             assert!(cursor < 1 << 53, "{cursor}");
             found.extend(page);
         }

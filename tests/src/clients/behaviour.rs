@@ -14,7 +14,7 @@ use quorate_wire::{GetReply, Request};
 
 use crate::{
     clients::{
-        history::place,
+        history::index_of,
         workload::{Attempt, Call},
     },
     oracle::{CheckResult, covers},
@@ -53,7 +53,7 @@ impl World {
         if get.seen.is_empty() {
             return Ok(());
         }
-        let key = &self.layout.record_keys[place(read.key)];
+        let key = &self.layout.record_keys[index_of(read.key)];
         let open = |sealed: &Bytes| {
             let secret = ContextKey::new(CONTEXT_SECRET);
             let opened = secret.open(CLUSTER, key, sealed);
@@ -68,7 +68,7 @@ impl World {
         // While a ring grows, reads ask the old ring, which may have fewer than n members.
         let newest = self.rings.newest();
         let rings = newest.old.iter().chain([&newest.ring]);
-        let owners = rings.map(|ring| self.owners_in(ring, place(read.key)).len());
+        let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());
         let owners = owners.min().unwrap_or_default();
         let answer = covers::SessionAnswer {
             key: read.key,

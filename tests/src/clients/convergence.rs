@@ -8,7 +8,7 @@ use quorate_wire::{ConvergenceWait, MaintenanceReply, MaintenanceRequest, Respon
 
 use crate::{
     clients::{
-        history::{OpIndex, OpStatus, place},
+        history::{OpIndex, OpStatus, index_of},
         workload::Heard,
     },
     oracle::{Broken, CheckResult, durability::SITE_LOST, excuse_if},
@@ -98,7 +98,7 @@ impl World {
             if !matches!(op.outcome, OpStatus::Acknowledged { at } if unchecked.contains(&at)) {
                 continue;
             }
-            let owners = &self.layout.owners[place(op.key)];
+            let owners = &self.layout.owners[index_of(op.key)];
             if let Some(node) = owners.iter().find(|node| !self.covers(**node, index))
                 && !owners
                     .iter()

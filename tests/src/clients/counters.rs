@@ -188,17 +188,17 @@ impl World {
             return;
         }
         let clients = &mut self.counters;
-        let place = clients.rng.index(IN_USE);
-        if clients.counters[clients.in_use[place]].len() >= BUSY_INCREMENTS {
-            clients.in_use[place] = clients.counters.len();
+        let position = clients.rng.index(IN_USE);
+        if clients.counters[clients.in_use[position]].len() >= BUSY_INCREMENTS {
+            clients.in_use[position] = clients.counters.len();
             clients.counters.push(Vec::new());
         }
-        let counter = clients.in_use[place];
+        let counter = clients.in_use[position];
         let any = clients.rng.index(clients.counters.len());
         let (action, request) = match clients.rng.below(40) {
             0..6 => (Action::Read(counter), self.count_read(true, counter)),
             6..10 => (Action::Read(any), self.count_read(true, any)),
-            10..14 => self.some_look(place),
+            10..14 => self.some_look(position),
             14 if !clients.read.is_empty() => {
                 let (counter, value, context) = clients.rng.pick(&clients.read).clone();
                 for (increment, count) in clients.counters[counter]
@@ -217,7 +217,7 @@ impl World {
                 )
             }
             15 | 16 if !clients.members.looks.is_empty() => self.some_remove(),
-            17..24 => self.some_add(place),
+            17..24 => self.some_add(position),
             _ => {
                 let is_late =
                     clients.rng.chance(250_000) && clients.counters[any].len() < INCREMENTS_MAX;
@@ -456,7 +456,7 @@ impl World {
     }
 
     /// Returns the record of a counter, and its owners.
-    fn counter_place(&self, counter: usize) -> Option<(RecordKey, Vec<usize>)> {
+    fn counter_key(&self, counter: usize) -> Option<(RecordKey, Vec<usize>)> {
         let config = self.rings.newest();
         let catalogue =
             quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
@@ -479,7 +479,7 @@ impl World {
     fn cut_from_owners(&mut self, counter: usize) {
         if self.options.classes.odd_partitions
             && self.counters.rng.chance(2_000)
-            && let Some((_, owners)) = self.counter_place(counter)
+            && let Some((_, owners)) = self.counter_key(counter)
         {
             let node = self.counters.rng.index(self.processes.len());
             let others = owners.into_iter().filter(|owner| *owner != node);
@@ -493,7 +493,7 @@ impl World {
     /// Damages the record of a counter, always on the same owner.
     fn damage_counter(&mut self, counter: usize) {
         if let Some((key, owners)) = self
-            .counter_place(counter)
+            .counter_key(counter)
             .filter(|(_, owners)| owners.len() > 2)
         {
             let node = owners[counter % owners.len()];
@@ -509,7 +509,7 @@ impl World {
 
     /// Returns the most shards that one node has in a counter, among all records and hints.
     fn most_shards(&self, counter: usize) -> usize {
-        let Some((key, _)) = self.counter_place(counter) else {
+        let Some((key, _)) = self.counter_key(counter) else {
             return 0;
         };
         let mut epochs: BTreeMap<_, BTreeSet<u64>> = BTreeMap::new();
@@ -533,7 +533,7 @@ impl World {
     /// Returns a counter that has a note, or more shards than owners, on the disk of one of them.
     fn unfolded_counter(&self) -> Option<String> {
         (0..self.counters.counters.len()).find_map(|number| {
-            let (key, owners) = self.counter_place(number)?;
+            let (key, owners) = self.counter_key(number)?;
             owners.iter().find_map(|node| {
                 let bytes = self.processes[*node]
                     .disk
@@ -567,7 +567,7 @@ impl World {
             .filter(|_| self.counters.age < 60 * SECOND && self.broken.is_none())
         {
             if limit < self.now {
-                return Err(counter::restless(detail, self.now));
+                return Err(counter::not_converged(detail, self.now));
             }
             self.run_until(self.now + SECOND);
         }
@@ -601,7 +601,7 @@ impl World {
                 return Ok(());
             }
         }
-        Err(counter::restless(
+        Err(counter::not_converged(
             format!("the counters {open:?} cannot be read"),
             self.now,
         ))

@@ -59,7 +59,8 @@ impl Consumer {
 
     fn crash(&mut self) {
         self.node = None;
-        (self.request.cursor, self.request.digests) = (self.saved.clone(), Vec::new());
+        self.request.cursor = self.saved.clone();
+        self.request.digests = Vec::new();
     }
 
     fn apply(&mut self, page: &FeedReply) {
@@ -79,7 +80,8 @@ impl Consumer {
         let digests = &mut self.request.digests;
         digests.extend(&page.digests);
         digests.drain(..digests.len().saturating_sub(40));
-        (self.request.cursor, self.is_current) = (page.cursor.clone(), page.current);
+        self.request.cursor = page.cursor.clone();
+        self.is_current = page.current;
     }
 }
 
@@ -233,7 +235,8 @@ impl World {
             consumer.lacked_a_head = self.rings.newest().phase == Phase::Moving;
             consumer.rows.values_mut().for_each(|row| row.is_old = true);
         }
-        (consumer.is_asking, consumer.is_current) = (true, false);
+        consumer.is_asking = true;
+        consumer.is_current = false;
         let node = *consumer
             .node
             .get_or_insert_with(|| rng.index(self.processes.len()));

@@ -39,13 +39,13 @@ impl OpIndex {
     /// Returns the index into [`History::ops`].
     #[must_use]
     pub fn at(self) -> usize {
-        place(self.0)
+        index_of(self.0)
     }
 }
 
 /// Converts the number of a key or an operation to an index.
 #[must_use]
-pub fn place(number: u32) -> usize {
+pub fn index_of(number: u32) -> usize {
     usize::try_from(number).expect("indexes have at least 32 bits")
 }
 
@@ -271,9 +271,9 @@ impl History {
     #[must_use]
     pub fn may_be_forgotten(&self, index: OpIndex, now: u64) -> bool {
         let op = self.op(index);
-        let since = self.ids[place(op.key)] - op.ids_before;
+        let since = self.ids[index_of(op.key)] - op.ids_before;
         let old = op.started + RECOGNISED < now;
-        let collected = op.started < self.collected[place(op.key)];
+        let collected = op.started < self.collected[index_of(op.key)];
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
 

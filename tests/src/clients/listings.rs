@@ -8,7 +8,7 @@ use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{
     clients::{
-        history::place,
+        history::index_of,
         workload::{Call, R_DEFAULT},
     },
     oracle::{CheckResult, listing, session::Read},
@@ -49,7 +49,7 @@ impl World {
     pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> CheckResult {
         for read in reads {
             let name = self.workload.name(read.key);
-            let record = &self.layout.record_keys[place(read.key)];
+            let record = &self.layout.record_keys[index_of(read.key)];
             let cursor = Bytes::from([&record.token.to_be_bytes(), &record.key[..]].concat());
             let is_within = page
                 .cursor

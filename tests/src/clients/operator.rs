@@ -74,7 +74,7 @@ impl Operator {
             return Some(RingRequest::Stage(self.resize_overlap(config)).within(TIMEOUT_MS));
         }
         if self.sites.is_on() && self.rng.chance(600_000) {
-            return Some(RingRequest::Stage(self.place(config)).within(TIMEOUT_MS));
+            return Some(RingRequest::Stage(self.stage_placement(config)).within(TIMEOUT_MS));
         }
         let members: BTreeSet<&str> = config
             .ring
@@ -138,7 +138,7 @@ impl Operator {
     }
 
     /// Returns a change of a placement, or moves the clients' bucket to another one.
-    fn place(&mut self, config: &ClusterConfig) -> StagedChange {
+    fn stage_placement(&mut self, config: &ClusterConfig) -> StagedChange {
         const OTHER: &str = "other";
         let name = *self
             .rng
@@ -184,7 +184,7 @@ impl Operator {
     }
 
     /// Returns the operator's next request towards removing a permanently dead node from the ring.
-    pub fn give_up(&mut self, node: String) -> Request {
+    pub fn next_removal_request(&mut self, node: String) -> Request {
         // Ring changes that were staged earlier may block the removal's plan or commit, so sometimes
         // unstage them.
         let request = if self.rng.chance(200_000) {
@@ -197,7 +197,7 @@ impl Operator {
 
     /// Returns the first request towards giving up a lost site. Its answer lists what is staged.
     pub fn look_at_staged(&mut self) -> Request {
-        // As in `give_up`, earlier changes may be in the way.
+        // As in `next_removal_request`, earlier changes may be in the way.
         let request = if self.rng.chance(200_000) {
             RingRequest::Unstage
         } else {

@@ -59,7 +59,7 @@ impl RedisQueues {
 }
 
 /// Reduces an operation to one that the Redis protocol can express. Redis conditions cannot name a version.
-pub(crate) fn sayable(mut action: Action) -> Action {
+pub(crate) fn expressible(mut action: Action) -> Action {
     match &mut action {
         Action::Set(None, _) => return Action::Drop,
         Action::Renew => return Action::Get,

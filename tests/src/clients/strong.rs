@@ -19,7 +19,7 @@ use quorate_core::{
 use crate::{
     clients::{
         callers::{CallerId, Callers},
-        redis::sayable,
+        redis::expressible,
         workload::{Attempt, Call, Heard},
     },
     options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
@@ -158,7 +158,7 @@ impl StrongClients {
     }
 
     /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.
-    pub(crate) const fn calm_down(&mut self) {
+    pub(crate) const fn stop_misbehaving(&mut self) {
         self.options.late = 0;
         self.options.cancellations = 0;
         self.options.timeout_ms = 1_500;
@@ -206,7 +206,7 @@ impl StrongClients {
     }
 
     /// Delays the Paxos messages to these nodes until the given time.
-    pub(crate) fn deafen(&mut self, nodes: impl Iterator<Item = usize>, until: u64) {
+    pub(crate) fn delay_paxos_messages(&mut self, nodes: impl Iterator<Item = usize>, until: u64) {
         self.deaf = nodes.fold(0, |deaf, node| deaf | 1 << (node % 64));
         self.deaf_until = until;
     }
@@ -220,14 +220,14 @@ impl StrongClients {
     /// Returns the key of the next operation. A key with a long history, or one whose order of
     /// operations has become too uncertain, is replaced by a new one.
     fn some_key(&mut self) -> usize {
-        let place = self.rng.index(self.keys.len());
-        let (key, left) = self.keys[place];
+        let position = self.rng.index(self.keys.len());
+        let (key, left) = self.keys[position];
         if left == 0 || self.registers[key].is_uncertain() {
             self.registers.push(Register::default());
-            self.keys[place] = (self.registers.len() - 1, self.options.key_life);
+            self.keys[position] = (self.registers.len() - 1, self.options.key_life);
         }
-        self.keys[place].1 -= 1;
-        self.keys[place].0
+        self.keys[position].1 -= 1;
+        self.keys[position].0
     }
 
     fn some_deed(&mut self, client: usize, key: usize) -> Action {
@@ -369,7 +369,7 @@ impl World {
         let action = self.strong.some_deed(client, key);
         self.strong_begin(client, key, action);
         if self.strong.rng.chance(self.strong.options.corruption) {
-            let (owners, stored) = self.layout.strong_place(&name(key));
+            let (owners, stored) = self.layout.strong_record_key(&name(key));
             let node = owners[key % owners.len()];
             self.trace.line(
                 self.now,
@@ -385,7 +385,7 @@ impl World {
         let op = self.strong.next;
         let speaks_redis = self.strong.options.redis && client.is_multiple_of(2) && self.faulty;
         let action = if speaks_redis {
-            sayable(action)
+            expressible(action)
         } else {
             action
         };
@@ -650,7 +650,7 @@ impl World {
             }
             self.strong.target = Some(node);
             for key in 0..self.strong.registers.len() {
-                let (owners, stored) = self.layout.strong_place(&name(key));
+                let (owners, stored) = self.layout.strong_record_key(&name(key));
                 let has_version = |owner: &usize| {
                     let bytes = self.processes[*owner]
                         .disk

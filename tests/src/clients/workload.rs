@@ -19,7 +19,7 @@ use crate::{
     clients::{
         callers::Callers,
         feeds::Polled,
-        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, place},
+        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, index_of},
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
@@ -289,7 +289,7 @@ impl Workload {
     }
 
     /// Makes clients behave well from now on, for the recovery phase at the end of a run.
-    pub fn calm_down(&mut self) {
+    pub fn stop_misbehaving(&mut self) {
         self.options.hasty = 0;
         self.options.cancellations = 0;
         self.options.reuse = 0;
@@ -584,7 +584,7 @@ impl Workload {
     /// Returns the key and the sort key with this number.
     #[must_use]
     pub fn name(&self, key: u32) -> Name {
-        let stored = &self.keys[place(key)];
+        let stored = &self.keys[index_of(key)];
         if !self.is_sorted {
             return Name::plain(stored.clone());
         }

@@ -107,7 +107,7 @@ impl World {
 
     /// Sometimes crashes a node while it quarantines (sets aside) its records, just after it has learned that
     /// the cluster treats its data directory as lost.
-    pub(crate) fn break_off(&mut self, node: usize, config: &ClusterConfig) {
+    pub(crate) fn crash_during_quarantine(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faulty;
         if !aims || !config.suspends(self.processes[node].id) || !self.losses.chance(600_000) {
             return;

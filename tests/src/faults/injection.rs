@@ -16,7 +16,7 @@ use quorate_ring::{Member, NodeUuid, Phase, Voter};
 use quorate_store::memory::{Image, Rot};
 
 use crate::{
-    clients::{history::place, workload::Heard},
+    clients::{history::index_of, workload::Heard},
     faults::nemesis::{Corruption, Fault},
     oracle::session::Session,
     process::{Input, PlannedCrash},
@@ -39,7 +39,7 @@ impl World {
         if !self.faulty {
             return;
         }
-        if let Some(fault) = self.nemesis.strike() {
+        if let Some(fault) = self.nemesis.next_fault() {
             self.trace.line(self.now, format_args!("fault: {fault:?}"));
             self.inject(fault);
         }
@@ -247,14 +247,14 @@ impl World {
             }
             Corruption::Restore(node, lasts) => self.restore(node, lasts),
             Corruption::LyingDisk(node) => {
-                self.distrust(node);
+                self.record_possible_loss(node);
                 self.weaken(node, Session::weakened);
                 self.touched.insert(node);
                 self.processes[node].disk.lie_about_next_put();
             }
             Corruption::DamagedJournal(node, lasts) => {
                 if self.directories_may_go() {
-                    self.distrust(node);
+                    self.record_possible_loss(node);
                     self.displaced.insert(node);
                     self.touched.insert(node);
                     self.processes[node].disk.damage_journal();
@@ -375,7 +375,7 @@ impl World {
     /// Kills a node and gives it another data directory. The node restarts after `lasts` nanoseconds,
     /// if given.
     pub fn replace_directory(&mut self, node: usize, lasts: Option<u64>, image: Image) {
-        self.distrust(node);
+        self.record_possible_loss(node);
         self.displaced.insert(node);
         self.processes[node].directories += 1;
         let is_forgotten = self.processes[node].directories > DIRECTORIES_MAX;
@@ -387,7 +387,7 @@ impl World {
     }
 
     /// Tells the oracles that a node may have lost everything on its disk.
-    fn distrust(&mut self, node: usize) {
+    fn record_possible_loss(&mut self, node: usize) {
         self.message_oracle.lost(node, self.now);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
@@ -398,7 +398,7 @@ impl World {
     }
 
     /// Ends a fault.
-    pub fn relieve(&mut self, fault_end: FaultEnd) {
+    pub fn end_fault(&mut self, fault_end: FaultEnd) {
         match fault_end {
             FaultEnd::Start(node) => {
                 if self.processes[node].machine.is_none() {
@@ -530,7 +530,7 @@ impl World {
         key: u32,
         corruption: fn(&mut Disk, &Bytes) -> bool,
     ) -> bool {
-        let stored = &self.layout.store_keys[place(key)];
+        let stored = &self.layout.store_keys[index_of(key)];
         let damaged = corruption(&mut self.processes[node].disk, stored);
         if damaged {
             self.rotted.insert((node, key));
@@ -541,7 +541,7 @@ impl World {
 
     /// Destroys the disk block that holds a node's record of this key. No other record is lost.
     pub fn lose_block(&mut self, node: usize, key: u32) {
-        let token = token_of(&self.layout.store_keys[place(key)]);
+        let token = token_of(&self.layout.store_keys[index_of(key)]);
         let process = &mut self.processes[node];
         process.disk.lose_block(Gap {
             first: token,
@@ -567,7 +567,7 @@ impl World {
 
     /// Silently puts an old record of a key back onto a node's disk.
     pub fn go_back(&mut self, node: usize, key: u32, old: Bytes) {
-        let stored = &self.layout.store_keys[place(key)];
+        let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.overwrite(stored, old);
         self.rotted.insert((node, key));
         self.causality.forget(node, key);
@@ -576,7 +576,7 @@ impl World {
 
     /// Silently removes a key from a node's disk; false if it is not there.
     pub fn lose(&mut self, node: usize, key: u32) -> bool {
-        let stored = &self.layout.store_keys[place(key)];
+        let stored = &self.layout.store_keys[index_of(key)];
         let lost = self.processes[node].disk.lose(stored);
         if lost {
             self.rotted.insert((node, key));

@@ -168,7 +168,7 @@ impl Nemesis {
     }
 
     /// Returns the next fault; none if its class is switched off in `Options::muted`.
-    pub fn strike(&mut self) -> Option<Fault> {
+    pub fn next_fault(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
         let node = self.rng.index(self.nodes);
         let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);

@@ -90,11 +90,11 @@ impl World {
         let Some(node) = self.number(id) else {
             return;
         };
-        self.bury(node);
+        self.kill_permanently(node);
     }
 
     /// Kills a node, and never starts it again.
-    pub(super) fn bury(&mut self, node: usize) {
+    pub(super) fn kill_permanently(&mut self, node: usize) {
         self.trace
             .line(self.now, format_args!("n{} is lost for good", node + 1));
         self.node_loss.dead.insert(node);
@@ -115,7 +115,7 @@ impl World {
 
     /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no
     /// dead node.
-    pub(crate) fn give_up(&mut self) -> bool {
+    pub(crate) fn remove_dead_nodes(&mut self) -> bool {
         let Some(name) = self.awaited_dead().pop() else {
             return false;
         };
@@ -125,13 +125,13 @@ impl World {
         let request = if self.site_oracle.lost.is_some() {
             self.operator.look_at_staged()
         } else {
-            self.operator.give_up(name)
+            self.operator.next_removal_request(name)
         };
         self.ask_ring(request);
         true
     }
 
-    /// Tells each survivor to forget the nodes of a lost site that had no place in the ring. Such a node may
+    /// Tells each survivor to forget the nodes of a lost site that never entered the ring. Such a node may
     /// hold hints, so garbage collection waits for it until then.
     pub(crate) fn forget_dead_spares(&mut self) {
         if self.site_oracle.lost.is_none() {

@@ -74,7 +74,7 @@ impl World {
             (0..self.processes.len()).partition(|node| self.options.sites.site(*node) == site);
         self.site_oracle.lost = Some(site);
         for node in dead {
-            self.bury(node);
+            self.kill_permanently(node);
         }
         for (index, at) in (0..).map(OpIndex).zip(0..self.history.ops.len()) {
             let is_only_there = !others.iter().any(|node| self.covers(*node, index));

@@ -108,7 +108,8 @@ impl World {
         let is_over = phase == Phase::Stable;
         let deaf = after.iter().filter(|node| (*node == alone) == is_over);
         let lasts = if is_over { DEAF } else { DEAF * 10 };
-        self.strong.deafen(deaf.copied(), self.now + lasts);
+        self.strong
+            .delay_paxos_messages(deaf.copied(), self.now + lasts);
     }
 
     /// Slows the disk of a replica of a key that the ring change moves, so that this replica adopts the new
@@ -166,7 +167,7 @@ impl World {
     /// to fetch.
     fn takes_nothing(&self, node: usize, old: &Ring, new: &Ring) -> bool {
         let id = self.processes[node].id;
-        let place = |ring: &Ring, partition| {
+        let position = |ring: &Ring, partition| {
             let owners = ring.partition_owners(partition, Placement::ALL);
             owners.iter().position(|owner| *owner == id)
         };
@@ -174,8 +175,8 @@ impl World {
         count == new.partitions().count()
             && old.member(id).is_some()
             && (0..count).map(Partition).all(|partition| {
-                let after = place(new, partition);
-                after.is_none_or(|after| place(old, partition).is_some_and(|old| old <= after))
+                let after = position(new, partition);
+                after.is_none_or(|after| position(old, partition).is_some_and(|old| old <= after))
             })
     }
 

@@ -271,7 +271,8 @@ mod tests {
     fn changes_are_inserted_inside_each_other() {
         let text = "fn f() -> bool { /* é */ (a < 1) == b }";
         let mut changes = found(text);
-        (changes[0].name, changes[1].name) = ("outer".into(), "inner".into());
+        changes[0].name = "outer".into();
+        changes[1].name = "inner".into();
         assert_eq!(
             mutated(changes.iter(), text.to_owned()),
             "fn f() -> bool { /* é */ crate::changed(\"outer\", None, \

@@ -90,7 +90,7 @@ impl Programs {
     }
 
     /// Runs one test (`judge`) with the named mutant switched on; an empty name switches none on. `limit` is
-    /// processor time, so a busy machine does not make the test fail.
+    /// CPU time, so a busy machine does not make the test fail.
     pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
         let (program, arguments) = match judge {
             Judge::UnitTest(path) => (&self.unit_tests, format!("--exact {path}")),

@@ -31,7 +31,7 @@ use crate::options::sites::FIRST_SEED_WITH_SITES;
 /// How many variants of the seed that last found a mutant are tried. A variant keeps the seed's options, but
 /// makes other random choices during the run.
 const VARIANTS: u64 = 10;
-/// The processor time after which a test counts as failed, because a mutant may cause an endless loop.
+/// The CPU time after which a test counts as failed, because a mutant may cause an endless loop.
 const TIME_MAX: Duration = Duration::from_mins(1);
 /// The file in the scratch directory that names the mutants found so far, one on each line.
 const FOUND_FILE: &str = "found";

@@ -130,7 +130,7 @@ impl Options {
     /// Draws the behaviour of the clients of strong keys. Some runs focus on Paxos contention: these clients
     /// compete for few keys, votes arrive late, and one kind of disturbance falls between the prepare and
     /// accept phases.
-    pub(super) fn with_duels(mut self) -> Self {
+    pub(super) fn with_contention(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x091d);
         self.strong.mortal = *rng.pick(&[0, 50_000, 300_000]);
         self.strong.redis = rng.chance(400_000);

@@ -117,14 +117,17 @@ impl Options {
         }
         sites.changes_n = self.ring_interval.is_some() && nodes_in[0] > 3 && rng.chance(600_000);
         if sites.changes_n {
-            (self.workload.own_quorum, self.workload.primary) = (0, 0);
+            self.workload.own_quorum = 0;
+            self.workload.primary = 0;
         }
         if sites.clients_in.len() > 1 {
             // A condition sees only its own site.
             self.workload.conditional = 0;
         }
         // These would leave a site with fewer nodes than replicas, or ask for an n.
-        (self.loss, self.replaces_in_turn, self.bucket_interval) = (None, false, None);
+        self.loss = None;
+        self.replaces_in_turn = false;
+        self.bucket_interval = None;
         self.sites = sites;
         self.with_lost_sites(nodes_in).with_overlap()
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::model::versions::{Clock, Dot};
 
 use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN};
-use crate::clients::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, index_of};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
 
@@ -26,11 +26,11 @@ pub struct Causality {
 
 /// Records a dot that a node has minted, and checks that no other operation has the same dot.
 pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
-    if let Some(before) = history.dots[place(key)].insert(dot, op) {
+    if let Some(before) = history.dots[index_of(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
         return Err(Broken::new(PROMISE, at, detail));
     }
-    let ids = &mut history.ids[place(key)];
+    let ids = &mut history.ids[index_of(key)];
     let op = &mut history.ops[op.at()];
     if op.dots.is_empty() {
         op.ids_before = *ids;

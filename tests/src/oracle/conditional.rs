@@ -16,7 +16,7 @@ use super::{
     Broken, CheckResult, Listing, excuse_if, expiry,
     session::{MOOT, Session},
 };
-use crate::clients::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, index_of};
 
 const PROMISE: &str = "conditional writes (P6)";
 
@@ -75,7 +75,7 @@ pub fn refused(
     let condition = op.condition;
     let wrong = match condition {
         Condition::None => true,
-        Condition::IfAbsent => history.dots[place(key)].is_empty(),
+        Condition::IfAbsent => history.dots[index_of(key)].is_empty(),
         Condition::IfMatch if op.sloppy => false,
         Condition::IfMatch => {
             let n = session.n();
@@ -101,7 +101,7 @@ pub fn refused(
 /// Returns false if any write to the key is a delete, has a ttl, or got several dots.
 fn saw_all(history: &mut History, index: OpIndex) -> bool {
     history.ancestors(&[index], |_, _| true);
-    let mut minted = history.dots[place(history.op(index).key)].values();
+    let mut minted = history.dots[index_of(history.op(index).key)].values();
     minted.all(|&other| {
         let op = history.op(other);
         history.met(other) && !op.may_hide() && op.dots.len() == 1

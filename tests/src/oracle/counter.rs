@@ -185,7 +185,7 @@ pub(crate) fn full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
 }
 
 /// Reports a counter that cannot be read, or is not folded, although all faults have ended.
-pub(crate) fn restless(detail: String, at: u64) -> Broken {
+pub(crate) fn not_converged(detail: String, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)
 }
 

@@ -40,8 +40,8 @@ impl Collected<'_> {
     }
 
     /// Checks that `held`, another copy of the key, has no live version that this garbage collection has
-    /// discarded. `place` says where that copy is, for the error message.
-    pub fn is_nowhere(&self, held: &VersionSet, place: &str) -> CheckResult {
+    /// discarded. `holder` says where that copy is, for the error message.
+    pub fn is_nowhere(&self, held: &VersionSet, holder: &str) -> CheckResult {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let clock = self.state.clock();
         let live = held.siblings().find(|(dot, version)| {
@@ -56,18 +56,27 @@ impl Collected<'_> {
         } else {
             "compacted in its clock"
         };
-        let detail = format!("key {} is {what}, and {place} holds {dot:?} live", self.key);
+        let detail = format!(
+            "key {} is {what}, and {holder} holds {dot:?} live",
+            self.key
+        );
         Err(Broken::new(PROMISE, self.at, detail))
     }
 }
 
 /// Checks that a node's record has nothing live that was garbage-collected.
-pub fn is_not_back(key: u32, dead: &Clock, held: &VersionSet, place: &str, at: u64) -> CheckResult {
+pub fn is_not_back(
+    key: u32,
+    dead: &Clock,
+    held: &VersionSet,
+    holder: &str,
+    at: u64,
+) -> CheckResult {
     let mut live = held.siblings().filter(|(_, s)| s.value.is_some());
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),
         Some((dot, _)) => {
-            let detail = format!("{dot:?} of key {key} was collected, and {place} holds it live");
+            let detail = format!("{dot:?} of key {key} was collected, and {holder} holds it live");
             Err(Broken::new(PROMISE, at, detail))
         }
     }

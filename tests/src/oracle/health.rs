@@ -12,7 +12,7 @@ use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
 use self::hindrance::{Refusals, Route, set_or_counter};
 use crate::{
-    clients::{history::place, workload::Call},
+    clients::{history::index_of, workload::Call},
     oracle::{
         availability::{Count, is_refusal, refused, stalled, unreadable},
         excuse,
@@ -283,7 +283,7 @@ impl World {
             !self.is_away(node, *owner) && !is_old
         };
         matches!(&waiting.attempt.request, Request::Get(get) if !get.seen.is_empty())
-            && self.layout.owners[place(key)].iter().any(has_returned)
+            && self.layout.owners[index_of(key)].iter().any(has_returned)
     }
 
     /// Checks that a request did not wait for dead or unreachable nodes, unless their health changed
@@ -360,7 +360,7 @@ impl World {
     /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further
     /// sibling may be refused.
     fn is_crowded(&self, key: u32) -> bool {
-        let owners = self.layout.owners[place(key)].iter();
+        let owners = self.layout.owners[index_of(key)].iter();
         let records = owners.filter_map(|node| self.record(*node, key));
         let hints = (0..self.processes.len()).flat_map(|node| self.hints_of(node, key));
         let hints = hints.filter_map(|bytes| self.decode(key, &bytes));
@@ -380,7 +380,7 @@ impl World {
             return;
         };
         let is_auditor = waiting.attempt.client == self.options.workload.clients;
-        let owners = &self.layout.owners[place(read.key)];
+        let owners = &self.layout.owners[index_of(read.key)];
         let harmed = |node: &usize| self.rotted.contains(&(*node, read.key));
         // Nodes need time to reconnect after a partition has ended.
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
@@ -445,7 +445,7 @@ impl World {
         }
         if let Call::Read(read) = &attempt.call {
             let needed = Count {
-                nodes: usize::from(read.r).min(self.layout.owners[place(key)].len()),
+                nodes: usize::from(read.r).min(self.layout.owners[index_of(key)].len()),
                 replicas: 1,
             };
             return Some((self.readers(node, read, began, since), needed));

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_wire::ErrorCode;
 
 use super::{Broken, CheckResult, Listing, excuse_if};
-use crate::clients::history::{History, OpIndex, Reuse, place};
+use crate::clients::history::{History, OpIndex, Reuse, index_of};
 
 pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
 
@@ -35,7 +35,7 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> C
 /// or if they know only the id and so take the second write for a retry. `deaths` counts the crashes so far.
 pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> CheckResult {
     let op = history.op(index);
-    let since = history.ids[place(op.key)] - op.ids_before;
+    let since = history.ids[index_of(op.key)] - op.ids_before;
     let was_seen = op.replaced.is_some() || history.was_seen(index) || op.reuse == Reuse::Minted;
     if excuse_if(
         was_seen,

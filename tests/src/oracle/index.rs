@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     clients::{
-        history::{OpIndex, Reuse, place},
+        history::{OpIndex, Reuse, index_of},
         terms,
     },
     world::World,
@@ -45,7 +45,7 @@ impl World {
     /// Returns the entries for the value of an operation, each with its term.
     fn entries(&self, id: u64, op: OpIndex) -> impl Iterator<Item = (&'static str, Bytes)> {
         let written = self.history.op(op);
-        let record = &self.layout.record_keys[place(written.key)];
+        let record = &self.layout.record_keys[index_of(written.key)];
         let terms = self
             .history
             .terms(op, written.value_bytes)
@@ -60,7 +60,7 @@ impl World {
 
     /// Returns the entry that marks a key's value as skipped, if it needs one.
     fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
-        let record = &self.layout.record_keys[place(key)];
+        let record = &self.layout.record_keys[index_of(key)];
         terms::is_skipped(value?).then(|| index::entry(id, index::SKIPPED, record))
     }
 
@@ -124,7 +124,7 @@ impl World {
 
     /// Returns the places of an operation's terms in the range of a query. `value` differs from the
     /// operation's own if a client has reused its id.
-    fn places(
+    fn positions(
         &self,
         asked: &Asked,
         op: OpIndex,
@@ -171,17 +171,19 @@ impl World {
             let ops = item.siblings.iter().filter_map(|version| {
                 Some((self.history.find(&version.op_id)?, version.value.as_ref()))
             });
-            let is_next = |place: &Bytes| {
-                asked.spans(page, place)
-                    && last.as_ref().is_none_or(|last| asked.precedes(last, place))
+            let is_next = |position: &Bytes| {
+                asked.spans(page, position)
+                    && last
+                        .as_ref()
+                        .is_none_or(|last| asked.precedes(last, position))
             };
-            let places = ops
-                .flat_map(|(op, value)| self.places(asked, op, value))
+            let positions = ops
+                .flat_map(|(op, value)| self.positions(asked, op, value))
                 .filter(is_next);
             last = if asked.request.reverse {
-                places.max()
+                positions.max()
             } else {
-                places.min()
+                positions.min()
             };
             if last.is_none() {
                 return broken(format!("{name:?} is a false hit, or out of order"));
@@ -200,13 +202,13 @@ impl World {
     /// True if a page must have a key: a value that the read must see has a term in it, and nothing may have
     /// replaced that value. An earlier page may have had the key for another term.
     fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
-        let writes = self.history.dots[place(read.key)].values();
-        let places = |op: OpIndex| self.places(asked, op, self.history.op(op).value.as_ref());
+        let writes = self.history.dots[index_of(read.key)].values();
+        let positions = |op: OpIndex| self.positions(asked, op, self.history.op(op).value.as_ref());
         self.owed_values(read)
-            .any(|op| places(op).any(|place| asked.spans(page, &place)))
+            .any(|op| positions(op).any(|position| asked.spans(page, &position)))
             && writes
-                .flat_map(|op| places(*op))
-                .all(|place| asked.is_ahead(&place))
+                .flat_map(|op| positions(*op))
+                .all(|position| asked.is_ahead(&position))
             && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
     }
 
@@ -222,7 +224,7 @@ impl World {
             !history.op(op).may_hide()
                 && history.op(op).reuse != Reuse::Minted
                 && !history.was_seen(op)
-                && !history.dots[place(read.key)].values().any(outranks)
+                && !history.dots[index_of(read.key)].values().any(outranks)
         };
         let known = read
             .front

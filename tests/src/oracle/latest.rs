@@ -14,7 +14,7 @@ use super::{
     excuse_if,
     session::{Established, MOOT, Read, Session},
 };
-use crate::clients::history::{History, OpIndex, OpStatus, place};
+use crate::clients::history::{History, OpIndex, OpStatus, index_of};
 
 const PROMISE: &str = "last write wins (P1, P3)";
 
@@ -38,21 +38,21 @@ impl Latest {
 
     /// Records that a delete was garbage-collected, and with it everything that it had replaced.
     pub fn collected(&mut self, key: u32, stamp: Stamp) {
-        let collected = &mut self.collected[place(key)];
+        let collected = &mut self.collected[index_of(key)];
         *collected = Some(stamp).max(*collected);
     }
 
     /// Returns the greatest timestamp of a garbage-collected delete of a key.
     #[must_use]
     pub fn forgotten(&self, key: u32) -> Option<Stamp> {
-        self.collected[place(key)]
+        self.collected[index_of(key)]
     }
 
     /// Returns the writes to a key that were acknowledged or returned by a quorum read, with their
     /// timestamps. A read that starts now must return nothing older.
     #[must_use]
     pub fn front(&self, key: u32) -> Vec<(Stamp, Established)> {
-        self.fronts[place(key)].clone()
+        self.fronts[index_of(key)].clone()
     }
 
     /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
@@ -62,7 +62,7 @@ impl Latest {
         let Some(stamp) = op.stamps.iter().min().copied() else {
             return;
         };
-        let front = &mut self.fronts[place(op.key)];
+        let front = &mut self.fronts[index_of(op.key)];
         front.retain(|(old, known)| {
             stamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
         });

@@ -327,7 +327,7 @@ impl Register {
 
     /// Merges states that no answer can tell apart. Otherwise every order of unanswered appends would
     /// be a state of its own.
-    fn blur(&self, state: &mut RegisterState) {
+    fn merge_equivalent_states(&self, state: &mut RegisterState) {
         if !self.has_versions {
             state.version = 0;
         }
@@ -365,8 +365,8 @@ impl Register {
 
     /// Pushes every prefix that is one operation longer onto the search's stack, the likeliest one last.
     fn extend(&self, mut prefix: Prefix, answer: &AnswerMoment, stack: &mut Vec<Prefix>) {
-        if let Ok(place) = prefix.early.binary_search(&answer.op) {
-            prefix.early.remove(place);
+        if let Ok(position) = prefix.early.binary_search(&answer.op) {
+            prefix.early.remove(position);
             prefix.explained += 1;
             return stack.push(prefix);
         }
@@ -374,7 +374,7 @@ impl Register {
         ops.sort_by_key(|op| self.told.contains_key(op));
         ops.push(answer.op);
         for op in ops {
-            let (Some(action), Err(place)) =
+            let (Some(action), Err(position)) =
                 (self.actions.get(&op), prefix.early.binary_search(&op))
             else {
                 continue;
@@ -384,14 +384,14 @@ impl Register {
                 .into_iter()
                 .rev()
             {
-                self.blur(&mut state);
+                self.merge_equivalent_states(&mut state);
                 let is_possible = match self.told.get(&op) {
                     Some(told) => fits(&due, told) && told.version().is_none_or(|v| state.learn(v)),
                     None => state != prefix.state,
                 };
                 if is_possible {
                     let mut early = prefix.early.clone();
-                    early.insert(place, op);
+                    early.insert(position, op);
                     stack.push(Prefix {
                         explained: prefix.explained,
                         early,

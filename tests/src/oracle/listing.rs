@@ -8,7 +8,7 @@ use super::{
     Broken, CheckResult, excuse_if,
     session::{MOOT, Read, Session},
 };
-use crate::clients::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, index_of};
 
 const PROMISE: &str = "listing (P1)";
 
@@ -35,7 +35,7 @@ pub fn compare(
 pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> CheckResult {
     let may_be_gone = |value: OpIndex| {
         let least = history.op(value).stamps.iter().min();
-        history.dots[place(read.key)].values().any(|&index| {
+        history.dots[index_of(read.key)].values().any(|&index| {
             let other = history.op(index);
             let outranks = least.is_some() && least <= other.stamps.iter().max();
             other.may_hide() && (value <= index || outranks)

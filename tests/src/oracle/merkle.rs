@@ -47,7 +47,7 @@ pub fn differ(detail: &str, at: u64) -> CheckResult {
 }
 
 /// Checks that a tree matches its store.
-pub fn truth(process: &Process, at: u64) -> CheckResult {
+pub fn check_against_store(process: &Process, at: u64) -> CheckResult {
     let Some(node) = &process.machine else {
         return Ok(());
     };
@@ -79,7 +79,7 @@ pub fn stored_truth(process: &Process, at: u64) -> CheckResult {
 }
 
 /// Reports that a Merkle tree did not match its store, although no disk was damaged.
-pub fn astray(node: &str, leaves: u64, at: u64) -> CheckResult {
+pub fn mismatch(node: &str, leaves: u64, at: u64) -> CheckResult {
     let detail = format!("{node}: {leaves} leaves did not follow the store");
     Err(Broken::new(PROMISE, at, detail))
 }

@@ -27,7 +27,7 @@ use quorate_wire::Response;
 
 use crate::{
     clients::{
-        history::{OpIndex, OpStatus, place},
+        history::{OpIndex, OpStatus, index_of},
         workload::{Attempt, Call},
     },
     options::Extras,
@@ -178,7 +178,7 @@ impl World {
     /// Records and checks a cluster configuration that a node has adopted.
     pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
         self.check_ring(config);
-        self.break_off(node, config);
+        self.crash_during_quarantine(node, config);
     }
 
     /// Checks a message that a node sends, and then puts it on the network.
@@ -486,7 +486,7 @@ impl World {
             let w = self.history.op(index).w;
             // A fallback or a former replica may have handed its copy over and deleted it. That is fine if W
             // nodes still hold the write.
-            if holder == node || !self.layout.owners[place(key)].contains(&holder) {
+            if holder == node || !self.layout.owners[index_of(key)].contains(&holder) {
                 let all = 0..self.processes.len();
                 if usize::from(w) <= all.filter(|node| self.covers(*node, index)).count() {
                     continue;
@@ -548,7 +548,7 @@ impl World {
         {
             return Ok(());
         }
-        let owned = |key: u32| self.layout.owners[place(key)].contains(&node);
+        let owned = |key: u32| self.layout.owners[index_of(key)].contains(&node);
         let mut owned_by: BTreeSet<u32> = (0..)
             .take(self.layout.owners.len())
             .filter(|key| owned(*key))
@@ -562,7 +562,7 @@ impl World {
                 continue;
             }
             owned_by.remove(&op.key);
-            let others = self.layout.owners[place(op.key)].iter();
+            let others = self.layout.owners[index_of(op.key)].iter();
             let sound = |other: &&usize| {
                 let again = self.message_oracle.lost_at.get(other);
                 **other != node && again.is_none_or(|again| *again < lost.at)

@@ -29,7 +29,7 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     clients::{
-        history::{OpIndex, OpStatus, Reuse, Seen, place},
+        history::{OpIndex, OpStatus, Reuse, Seen, index_of},
         strong::StrongOpId,
         workload::{Attempt, Call, versions},
     },
@@ -189,7 +189,7 @@ impl World {
     /// unless the node's disk was damaged.
     fn check_corrected(&mut self, node: usize, leaves: u64) -> bool {
         if !self.excuses_tree(node) {
-            let ruling = merkle::astray(&self.processes[node].name, leaves, self.now);
+            let ruling = merkle::mismatch(&self.processes[node].name, leaves, self.now);
             self.rule(ruling);
         }
         false
@@ -220,13 +220,13 @@ impl World {
         self.message_oracle.minted(node, index);
         self.time_value(index);
         let number = self.history.op(index).key;
-        let is_owner = self.layout.owners[place(number)].contains(&node);
+        let is_owner = self.layout.owners[index_of(number)].contains(&node);
         self.kept.coordinated += u64::from(!is_owner);
         if self.history.op(index).may_hide() {
             self.deleted.insert(number);
         }
         let at = self.now;
-        if *key != self.workload.keys()[place(number)] {
+        if *key != self.workload.keys()[index_of(number)] {
             let detail = format!("{index:?} was minted for {key:?}");
             self.rule(Err(Broken::new("no phantom (P8)", at, detail)));
         }
@@ -461,7 +461,7 @@ impl World {
     /// replica's cache may still show the operation, so a quorum read that returns it does not prove
     /// that W disks hold it.
     fn is_forgotten(&self, key: u32, index: OpIndex) -> bool {
-        let mut owners = self.layout.owners[place(key)].iter();
+        let mut owners = self.layout.owners[index_of(key)].iter();
         owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
     }
 
@@ -491,7 +491,7 @@ impl World {
         let wanted = op.w;
         let w = op.w.min(members);
         if !matches!(op.outcome, OpStatus::Acknowledged { .. }) {
-            let owner = self.layout.owners[place(key)].contains(&node);
+            let owner = self.layout.owners[index_of(key)].contains(&node);
             op.prompt = op.attempts == 1 && owner && !op.sloppy;
             op.lent = reply.primaries < w;
             op.outcome = OpStatus::Acknowledged { at: self.now };
@@ -512,7 +512,7 @@ impl World {
                 missing.push(name.clone());
             }
         }
-        let handed_on = |name: &String| !self.layout.owner_names[place(key)].contains(name);
+        let handed_on = |name: &String| !self.layout.owner_names[index_of(key)].contains(name);
         let handed_on = reply.hinted > 0 && missing.iter().all(handed_on);
         if (self.options.ring_interval.is_some() || handed_on) && !missing.is_empty() {
             // A former replica or a fallback may have handed its copy over and deleted it. That is fine if
@@ -546,7 +546,7 @@ impl World {
             op: index,
             at: self.now,
             durable_on: &reply.durable_on,
-            preference: &self.layout.owner_names[place(key)],
+            preference: &self.layout.owner_names[index_of(key)],
             missing,
             hinted: reply.hinted,
             primaries: reply.primaries,
@@ -614,12 +614,12 @@ impl World {
     }
 
     pub(crate) fn bytes(&self, node: usize, key: u32) -> Option<Bytes> {
-        let stored = &self.layout.store_keys[place(key)];
+        let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.synced(Table::Objects, stored)
     }
 
     pub(crate) fn decode(&self, key: u32, bytes: &Bytes) -> Option<Record> {
-        format::decode(&self.layout.record_keys[place(key)], bytes).ok()
+        format::decode(&self.layout.record_keys[index_of(key)], bytes).ok()
     }
 
     /// Returns the writes that an answer's causal context covers: the returned siblings, plus deletes and
@@ -629,7 +629,7 @@ impl World {
         let context = context?;
         let mut ops = listing.ops.clone();
         if self.deleted.contains(&listing.key) {
-            let key = &self.layout.record_keys[place(listing.key)];
+            let key = &self.layout.record_keys[index_of(listing.key)];
             let secret = ContextKey::new(CONTEXT_SECRET);
             let opened = secret.open(CLUSTER, key, context).ok()?;
             let named = opened.seen.len();
@@ -642,7 +642,7 @@ impl World {
                 }
             }
             if named >= SEEN_MAX {
-                for (&dot, &index) in &self.history.dots[place(listing.key)] {
+                for (&dot, &index) in &self.history.dots[index_of(listing.key)] {
                     if opened.clock.covers(dot)
                         && self.history.op(index).may_hide()
                         && !ops.contains(&index)

@@ -44,8 +44,8 @@ fn is_wanted(range: &Range, bytes: &[u8]) -> bool {
 }
 
 /// Returns the place that a cursor names. A checksum follows it.
-fn place_of(cursor: &Bytes) -> Option<&[u8]> {
-    cursor.split_last_chunk::<8>().map(|(place, _)| place)
+fn position_of(cursor: &Bytes) -> Option<&[u8]> {
+    cursor.split_last_chunk::<8>().map(|(position, _)| position)
 }
 
 impl Asked {
@@ -58,15 +58,15 @@ impl Asked {
         }
     }
 
-    /// True if a place lies after the cursor of the request.
-    pub(crate) fn is_ahead(&self, place: &[u8]) -> bool {
-        place_of(&self.request.cursor).is_none_or(|begin| self.precedes(begin, place))
+    /// True if a position lies after the cursor of the request.
+    pub(crate) fn is_ahead(&self, position: &[u8]) -> bool {
+        position_of(&self.request.cursor).is_none_or(|begin| self.precedes(begin, position))
     }
 
-    /// True if a place lies between the cursors of the request and of its page.
-    pub(crate) fn spans(&self, page: &QueryReply, place: &[u8]) -> bool {
-        let end = page.cursor.as_ref().and_then(place_of);
-        self.is_ahead(place) && end.is_none_or(|end| !self.precedes(end, place))
+    /// True if a position lies between the cursors of the request and of its page.
+    pub(crate) fn spans(&self, page: &QueryReply, position: &[u8]) -> bool {
+        let end = page.cursor.as_ref().and_then(position_of);
+        self.is_ahead(position) && end.is_none_or(|end| !self.precedes(end, position))
     }
 }
 
@@ -85,7 +85,7 @@ impl World {
         let is_stuck = page
             .cursor
             .as_ref()
-            .and_then(place_of)
+            .and_then(position_of)
             .is_some_and(|end| !asked.is_ahead(end));
         if is_stuck
             || page.items.len() > request.limit as usize

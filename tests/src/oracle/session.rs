@@ -11,7 +11,7 @@
 use quorate_core::model::versions::{SEEN_MAX, Stamp};
 
 use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN, latest::Latest};
-use crate::clients::history::{History, OpIndex, place};
+use crate::clients::history::{History, OpIndex, index_of};
 
 const PROMISE: &str = "session (P3, P4)";
 
@@ -88,7 +88,7 @@ impl Session {
             key,
             r,
             started,
-            front: self.fronts[place(key)].clone(),
+            front: self.fronts[index_of(key)].clone(),
             latest: self
                 .latest
                 .as_ref()
@@ -99,13 +99,13 @@ impl Session {
     /// Records that a replica has silently lost its record of a key. From now on, each earlier write of that
     /// key counts as being on one replica fewer.
     pub fn weakened(&mut self, key: u32, at: u64) {
-        self.lost_at[place(key)] = Some(at);
+        self.lost_at[index_of(key)] = Some(at);
     }
 
     /// Records that a replica's data directory was restored to an earlier state. Until another member
     /// tells the replica so, it still answers reads with r = 1.
     pub fn put_back(&mut self, key: u32, at: u64) {
-        self.put_back_at[place(key)] = Some(at);
+        self.put_back_at[index_of(key)] = Some(at);
     }
 
     /// Returns whether every set of `r` replicas includes one that holds this write.
@@ -134,8 +134,8 @@ impl Session {
     /// Returns how many of the `w` replicas that held a write at time `at` a read with quorum `r` can still
     /// rely on. A replica that has since lost the record does not count.
     fn left(&self, key: u32, r: u8, w: u8, at: u64) -> u8 {
-        let lost = self.lost_at[place(key)].is_some_and(|lost| at <= lost);
-        let put_back = self.put_back_at[place(key)].is_some_and(|back| at <= back);
+        let lost = self.lost_at[index_of(key)].is_some_and(|lost| at <= lost);
+        let put_back = self.put_back_at[index_of(key)].is_some_and(|back| at <= back);
         w.saturating_sub(u8::from(lost) + u8::from(r == 1 && put_back))
     }
 
@@ -155,15 +155,16 @@ impl Session {
             );
         }
         let key = history.op(index).key;
-        let lost_at = self.lost_at[place(key)];
-        let front = &mut self.fronts[place(key)];
+        let lost_at = self.lost_at[index_of(key)];
+        let front = &mut self.fronts[index_of(key)];
         if let Some(known) = front
             .iter_mut()
             .find(|known| (known.op, known.sites) == (index, sites))
         {
             let lost = lost_at.is_some_and(|lost| known.at <= lost);
             if known.w.saturating_sub(u8::from(lost)) < w {
-                (known.w, known.at) = (w, at);
+                known.w = w;
+                known.at = at;
             }
             return;
         }
@@ -187,7 +188,7 @@ impl Session {
     /// Returns whether a replica has lost a key since the given time.
     #[must_use]
     pub(super) fn forgot_since(&self, key: u32, at: u64) -> bool {
-        self.lost_at[place(key)].is_some_and(|lost| at <= lost)
+        self.lost_at[index_of(key)].is_some_and(|lost| at <= lost)
     }
 
     /// Records that an acknowledged write replaces everything that its author had seen.
@@ -202,7 +203,7 @@ impl Session {
             let parent = &mut history.ops[parent.at()];
             parent.replaced.get_or_insert((now, w, self.here));
         }
-        let front = &mut self.fronts[place(history.op(index).key)];
+        let front = &mut self.fronts[index_of(history.op(index).key)];
         history.ancestors(&[index], |op, parent| {
             let first = !op.settled;
             op.settled = true;
@@ -216,7 +217,7 @@ impl Session {
     pub fn collected(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
         let key = history.op(index).key;
         history.ops[index.at()].settled = true;
-        let front = &mut self.fronts[place(key)];
+        let front = &mut self.fronts[index_of(key)];
         front.retain(|known| known.op != index);
         history.ancestors(&[index], |op, parent| {
             let first = !op.settled;

@@ -32,7 +32,7 @@ use quorate_wire::{Request, WriteReply};
 use super::{Broken, CheckResult};
 use crate::{
     clients::{
-        history::{OpIndex, place},
+        history::{OpIndex, index_of},
         workload::Attempt,
     },
     options::{Options, sites::SITES},
@@ -141,7 +141,7 @@ impl World {
 
     /// Returns the owners of a key in the site of `node`.
     pub(crate) fn owners_near(&self, node: usize, key: u32) -> Vec<usize> {
-        let owners = self.layout.owners[place(key)].iter().copied();
+        let owners = self.layout.owners[index_of(key)].iter().copied();
         owners.filter(|owner| self.is_near(node, *owner)).collect()
     }
 

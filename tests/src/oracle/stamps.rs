@@ -10,7 +10,7 @@
 use quorate_core::model::versions::Stamp;
 
 use super::{Broken, CheckResult};
-use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};
+use crate::clients::history::{History, OpIndex, OpStatus, Reuse, index_of};
 
 const PROMISE: &str = "stamps (P1)";
 /// A write counts as delayed if a node starts to execute it this many nanoseconds after the client sent it.
@@ -62,7 +62,7 @@ impl Stamps {
     /// Records that a write was acknowledged.
     pub fn acknowledged(&mut self, history: &History, index: OpIndex) {
         let op = history.op(index);
-        let last = &mut self.keys[place(op.key)].last;
+        let last = &mut self.keys[index_of(op.key)].last;
         if last.is_none_or(|last| history.op(last).started < op.started) {
             *last = Some(index);
         }
@@ -74,7 +74,7 @@ impl Stamps {
             op: index, stamp, ..
         } = *minted;
         let op = history.op(index);
-        let known = &mut self.keys[place(op.key)];
+        let known = &mut self.keys[index_of(op.key)];
         let before = known.greatest;
         known.greatest = before.max(Some(stamp));
         // Retries can give a write several timestamps. For each write that this client had read, assume the

@@ -57,7 +57,8 @@ impl Votes {
         if known < said.accepted {
             return broken("and keeps what it has accepted to itself");
         }
-        (said.promised, said.accepted) = (ballot, known);
+        said.promised = ballot;
+        said.accepted = known;
         Ok(())
     }
 

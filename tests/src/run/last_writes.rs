@@ -13,7 +13,7 @@ use crate::{
     clients::{
         callers::CallerId,
         counters::{self, members::SET_KEY},
-        history::{Op, place},
+        history::{Op, index_of},
         strong,
         workload::{Attempt, Call, Heard},
     },
@@ -152,8 +152,8 @@ impl World {
             id: ID_TAG + ((self.history.ops.len() as u128) << 48),
             is_foreign: false,
         });
-        if let Some(record) = self.record(self.layout.owners[place(key)][0], key) {
-            let address = &self.layout.record_keys[place(key)];
+        if let Some(record) = self.record(self.layout.owners[index_of(key)][0], key) {
+            let address = &self.layout.record_keys[index_of(key)];
             let context = record.version_set.context();
             op = op.having_seen(
                 ContextKey::new(CONTEXT_SECRET).seal(CLUSTER, address, &context),

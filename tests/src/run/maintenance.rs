@@ -12,7 +12,7 @@ use quorate_core::storage::trie::leaf_of;
 use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
-    clients::history::place,
+    clients::history::index_of,
     options::{Extras, Options, STRONG_BUCKET},
     oracle::{CheckResult, maintenance, tokens},
     world::{
@@ -137,7 +137,7 @@ impl World {
     /// Returns whether a damaged record still exists and its node has not reported it. Garbage
     /// collection or the compaction of its clock may have replaced the record.
     fn is_overlooked(&self, node: usize, key: u32) -> bool {
-        let name = &self.workload.keys()[place(key)];
+        let name = &self.workload.keys()[index_of(key)];
         let is_there = self.bytes(node, key).is_some() && self.record(node, key).is_none();
         is_there && !self.reported.contains(&(node, name.clone()))
     }
@@ -163,7 +163,7 @@ impl World {
             }
             // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
             // cannot find further damage in it.
-            let token = self.layout.record_keys[place(key)].token;
+            let token = self.layout.record_keys[index_of(key)].token;
             if !repairable || !struck.insert(leaf_of(token)) {
                 continue;
             }

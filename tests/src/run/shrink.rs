@@ -48,7 +48,8 @@ impl Shrinker {
         let promise = |report: &Report| report.broken.as_ref().map(|broken| broken.promise);
         let same = promise(&report) == promise(&self.report);
         if same {
-            (self.plan, self.report) = (plan, report);
+            self.plan = plan;
+            self.report = report;
         }
         same
     }

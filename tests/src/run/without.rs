@@ -85,7 +85,7 @@ impl Without {
 
     /// Returns one set for each single fault.
     pub fn each() -> impl Iterator<Item = Self> {
-        (0..KNOBS.len()).map(|place| Self(1 << place))
+        (0..KNOBS.len()).map(|position| Self(1 << position))
     }
 
     /// Returns the union of both sets.
@@ -102,8 +102,8 @@ impl Without {
 
     /// Switches this set's faults off in the given options.
     pub fn apply(self, options: &mut Options) {
-        for (place, (_, knob)) in KNOBS.iter().enumerate() {
-            if self.0 & (1 << place) != 0 {
+        for (position, (_, knob)) in KNOBS.iter().enumerate() {
+            if self.0 & (1 << position) != 0 {
                 knob(options);
             }
         }
@@ -114,8 +114,8 @@ impl Without {
     pub fn parse(names: &str) -> Option<Self> {
         let mut set = Self::NOTHING;
         for name in names.split(',').filter(|name| !name.is_empty()) {
-            let place = KNOBS.iter().position(|(known, _)| *known == name)?;
-            set = set.and(Self(1 << place));
+            let position = KNOBS.iter().position(|(known, _)| *known == name)?;
+            set = set.and(Self(1 << position));
         }
         Some(set)
     }
@@ -124,8 +124,8 @@ impl Without {
 impl fmt::Display for Without {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut comma = "";
-        for (place, (name, _)) in KNOBS.iter().enumerate() {
-            if self.0 & (1 << place) != 0 {
+        for (position, (name, _)) in KNOBS.iter().enumerate() {
+            if self.0 & (1 << position) != 0 {
                 write!(f, "{comma}{name}")?;
                 comma = ",";
             }

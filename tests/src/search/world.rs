@@ -204,7 +204,8 @@ impl ModelState {
             }
             Action::Lose { node } => {
                 let node = &mut self.nodes[usize::from(node)];
-                (node.durable, node.latest) = (0, 0);
+                node.durable = 0;
+                node.latest = 0;
                 self.losses += 1;
             }
         }
@@ -333,7 +334,8 @@ impl ModelState {
             .is_some_and(|(owner, hint)| owner.dominates(hint));
         if covered {
             let fallback = &mut self.nodes[FALLBACK];
-            (fallback.durable, fallback.latest) = (0, 0);
+            fallback.durable = 0;
+            fallback.latest = 0;
         }
     }
 

@@ -84,12 +84,12 @@ impl Layout {
             ring: Arc::new(ring),
         };
         for key in keys {
-            layout.place(key, options);
+            layout.add_key(key, options);
         }
         layout
     }
 
-    fn place(&mut self, key: &Bytes, options: &Options) {
+    fn add_key(&mut self, key: &Bytes, options: &Options) {
         let (hashed, _) = RecordKey::new(0, self.bucket, key.clone()).parts();
         let token = Token::of(self.ring.seed(), options.bucket(), &hashed);
         let owners: Vec<usize> = self
@@ -112,7 +112,7 @@ impl Layout {
     ///
     /// If there is no strong bucket.
     #[must_use]
-    pub fn strong_place(&self, key: &[u8]) -> (Vec<usize>, RecordKey) {
+    pub fn strong_record_key(&self, key: &[u8]) -> (Vec<usize>, RecordKey) {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
         let owners = self.ring.owners(token, self.strong_placement);
         let bucket = self.strong.expect("the run has strong keys");
@@ -205,7 +205,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let placed = ring
         .placement(PLACEMENT)
         .map(|id| (DEFAULT_BUCKET.to_owned(), id));
-    catalogue.regroup(ring, &BucketPlacements(placed.into_iter().collect()));
+    catalogue.set_placements(ring, &BucketPlacements(placed.into_iter().collect()));
     let options = BucketOptions {
         mode: Some(Mode::Lww),
         sloppy: Some(sloppy),

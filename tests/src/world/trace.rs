@@ -42,10 +42,10 @@ impl Trace {
     }
 
     /// Adds one event to the hash.
-    pub fn mix(&mut self, time: u64, place: u64, what: u64) {
+    pub fn mix(&mut self, time: u64, position: u64, what: u64) {
         self.events += 1;
         let mut hash = self.hash ^ time;
-        hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29) ^ place;
+        hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29) ^ position;
         hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53).rotate_left(31) ^ what;
         self.hash = hash.wrapping_mul(0x9fb2_1c65_1e98_df25);
     }

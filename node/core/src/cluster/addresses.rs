@@ -32,13 +32,13 @@ impl LastHeard {
     }
 
     /// Returns how long ago the node was heard from.
-    pub(crate) fn away(self, now: Instant) -> Duration {
+    pub(crate) fn elapsed(self, now: Instant) -> Duration {
         now.since(self.at).saturating_add(self.before)
     }
 
     /// Returns the more recent of two times.
     pub(crate) fn latest(self, other: Self, now: Instant) -> Self {
-        if other.away(now) < self.away(now) {
+        if other.elapsed(now) < self.elapsed(now) {
             other
         } else {
             self
@@ -89,7 +89,7 @@ impl AddressBook {
 
     /// Records a member's address. True if it is new. If two addresses have the same version, the
     /// comparison of the addresses decides, so that all nodes choose the same one.
-    pub(crate) fn moves(&mut self, node: NodeId, address: &str, version: u64) -> bool {
+    pub(crate) fn update(&mut self, node: NodeId, address: &str, version: u64) -> bool {
         let announced = AnnouncedAddress {
             version,
             address: address.to_owned(),
@@ -132,7 +132,7 @@ impl AddressBook {
 
     /// True if an operator has removed the node, and `version` (of the node's description) is from before the
     /// removal. A later version means that the node has joined again, and cancels the removal.
-    pub(crate) fn is_gone(&mut self, node: NodeId, version: u64) -> bool {
+    pub(crate) fn is_forgotten(&mut self, node: NodeId, version: u64) -> bool {
         let gone = self.gone.get(&node).map(|gone| gone.version);
         let outlived = gone.is_some_and(|gone| gone < version);
         if outlived {
@@ -154,7 +154,7 @@ impl AddressBook {
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
     pub(crate) fn expire(&mut self, now: Instant, after: Duration) {
-        self.gone.retain(|_, gone| gone.since.away(now) < after);
+        self.gone.retain(|_, gone| gone.since.elapsed(now) < after);
     }
 
     /// Sets the name and address that this node announces for itself.
@@ -167,7 +167,7 @@ impl AddressBook {
     }
 
     /// Marks peers that may not know this node's current address.
-    pub(crate) fn tell(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn mark_unaware(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         self.unaware.extend(peers);
     }
 
@@ -206,7 +206,7 @@ mod tests {
         let early = Instant::from_nanos(5);
         let old = LastHeard::ago(early, hour);
         let new = LastHeard::now(early);
-        assert_eq!(old.away(early + hour), hour * 2);
+        assert_eq!(old.elapsed(early + hour), hour * 2);
         assert_eq!(old.latest(new, early), new);
         assert_eq!(new.latest(old, early), new);
     }
@@ -216,10 +216,13 @@ mod tests {
         let mut addresses = AddressBook::default();
         assert!(addresses.forget(gone(3)));
         assert!(!addresses.forget(gone(3)));
-        assert!(addresses.is_gone(NODE, 3), "told by one who did not hear");
+        assert!(
+            addresses.is_forgotten(NODE, 3),
+            "told by one who did not hear"
+        );
         assert_eq!(addresses.version(NODE), 3);
-        assert!(!addresses.is_gone(NODE, 4), "it has joined again");
-        assert!(!addresses.is_gone(NODE, 3));
+        assert!(!addresses.is_forgotten(NODE, 4), "it has joined again");
+        assert!(!addresses.is_forgotten(NODE, 3));
         let day = Duration::from_hours(24);
         addresses.forget(gone(5));
         addresses.expire(Instant::START + day, day);
@@ -229,7 +232,7 @@ mod tests {
     #[test]
     fn a_node_that_cannot_be_reached_is_told_until_it_reaches_us() {
         let mut addresses = AddressBook::default();
-        addresses.tell([NODE, NodeId::new(5)]);
+        addresses.mark_unaware([NODE, NodeId::new(5)]);
         addresses.reached(NODE);
         assert_eq!(addresses.unaware().collect::<Vec<_>>(), [NodeId::new(5)]);
     }
@@ -238,23 +241,23 @@ mod tests {
         /// All nodes choose the same addresses, in whatever order the updates arrive.
         #[test]
         fn places_are_the_same_everywhere(
-            mut news in prop::collection::vec((0_u64..4, 0_u64..4, 1_u64..5), 1..20),
+            mut announcements in prop::collection::vec((0_u64..4, 0_u64..4, 1_u64..5), 1..20),
             turn in any::<prop::sample::Index>(),
         ) {
-            let told = |news: &[(u64, u64, u64)]| {
+            let told = |announcements: &[(u64, u64, u64)]| {
                 let mut addresses = AddressBook::default();
-                for (node, port, version) in news {
-                    addresses.moves(NodeId::new(*node), &format!("h:{port}"), *version);
+                for (node, port, version) in announcements {
+                    addresses.update(NodeId::new(*node), &format!("h:{port}"), *version);
                 }
                 let moved = addresses.moved();
                 let all = moved.map(|(node, address, version)| (node, address.to_owned(), version));
                 all.collect::<Vec<_>>()
             };
-            let first = told(&news);
-            let at = turn.index(news.len());
-            news.rotate_left(at);
-            news.reverse();
-            prop_assert_eq!(told(&news), first);
+            let first = told(&announcements);
+            let at = turn.index(announcements.len());
+            announcements.rotate_left(at);
+            announcements.reverse();
+            prop_assert_eq!(told(&announcements), first);
         }
     }
 }

@@ -29,7 +29,7 @@ impl Cluster {
     /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
     pub(crate) fn is_applying(&self, node: NodeId) -> bool {
         let pending = self.pending_members.get(&node);
-        pending.is_some_and(|pending| pending.heard.away(self.now.mono) < APPLICANT_SILENCE_MAX)
+        pending.is_some_and(|pending| pending.heard.elapsed(self.now.mono) < APPLICANT_SILENCE_MAX)
     }
 
     /// Refuses a request if this node is barred. The error makes the libraries use another node.
@@ -67,24 +67,29 @@ impl Cluster {
         }
         barred.retain(|node| !self.staged_joins.contains(node));
         for &node in barred.difference(&self.barred) {
-            out.push(Output::Part(node));
+            out.push(Output::Disconnect(node));
         }
         for &node in self.barred.difference(&barred) {
             let pending = || Some(self.pending_members.get(&node)?.member.clone());
-            let in_ring = self.config.member(node).map(|member| self.located(member));
+            let in_ring = self
+                .config
+                .member(node)
+                .map(|member| self.with_current_address(member));
             if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
-                out.push(Output::Meet(member));
+                out.push(Output::Connect(member));
             }
         }
         self.barred = barred;
     }
 
     /// True if `output` would reach a barred node.
-    pub(crate) fn withholds(&self, output: &Output) -> bool {
+    pub(crate) fn targets_barred_node(&self, output: &Output) -> bool {
         match output {
             Output::Send { to, .. } => self.is_barred(*to),
-            Output::Meet(member) => self.is_barred(member.id),
-            Output::Part(_) | Output::Reply { .. } | Output::Store(_) | Output::Event(_) => false,
+            Output::Connect(member) => self.is_barred(member.id),
+            Output::Disconnect(_) | Output::Reply { .. } | Output::Store(_) | Output::Event(_) => {
+                false
+            }
         }
     }
 }

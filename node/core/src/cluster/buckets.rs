@@ -62,13 +62,13 @@ pub const REPLICAS: u8 = 3;
 
 const FORMAT: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
-const DEFAULT_ID: u64 = MAKERS << COUNT_BITS | 1;
+const DEFAULT_ID: u64 = CREATORS_MAX << COUNT_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
 const COUNT_BITS: u32 = 40;
 /// A bucket id includes a number for the node that created the bucket. There are only this many such numbers,
 /// to keep the catalogue small. Nodes may share one, because buckets are created one at a time.
-const MAKERS: u64 = 256;
+const CREATORS_MAX: u64 = 256;
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -207,14 +207,14 @@ fn default_info(name: &str) -> BucketInfo {
 }
 
 /// Sets a bucket's number of replicas to `n`, and its read and write quorums to a majority of `n`.
-fn fit(info: &mut BucketInfo, n: u8) {
+fn set_replica_count(info: &mut BucketInfo, n: u8) {
     info.n = n;
     info.r = info.n / 2 + 1;
     info.w = info.n / 2 + 1;
 }
 
 /// Gives a bucket the rule that `placement` has in `ring`, and fits its n and its quorums to that.
-fn place(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
+fn apply_placement(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     let Some(rule) = ring.rules().get(&placement) else {
         return;
     };
@@ -241,7 +241,7 @@ impl Catalogue {
     pub fn founding(replicas_limit: u8) -> Self {
         let mut info = default_info(DEFAULT_BUCKET);
         let n = info.n.min(replicas_limit.max(1));
-        fit(&mut info, n);
+        set_replica_count(&mut info, n);
         let entry = CatalogueEntry::new(DEFAULT_ID, info);
         Self::of(vec![entry], BTreeMap::new())
     }
@@ -260,7 +260,7 @@ impl Catalogue {
             if config.phase == Phase::Switched && !ring.rules().is_empty() {
                 catalogue.in_old_ring = catalogue.by_id.clone();
             }
-            catalogue.regroup(&ring, &catalogue.by_name());
+            catalogue.set_placements(&ring, &catalogue.by_name());
             return Ok(catalogue);
         }
         // A commit that brings the first rule also stores the catalogue. So this rule is the founding ring's.
@@ -268,7 +268,7 @@ impl Catalogue {
         let everywhere = ring
             .placement(DEFAULT_PLACEMENT)
             .map(|id| (DEFAULT_BUCKET.to_owned(), id));
-        catalogue.regroup(&ring, &BucketPlacements(everywhere.into_iter().collect()));
+        catalogue.set_placements(&ring, &BucketPlacements(everywhere.into_iter().collect()));
         Ok(catalogue)
     }
 
@@ -283,14 +283,14 @@ impl Catalogue {
     }
 
     /// Gives buckets these placements, with the rules that they have in `ring`.
-    pub fn regroup(&mut self, ring: &Ring, placements: &BucketPlacements) {
+    pub fn set_placements(&mut self, ring: &Ring, placements: &BucketPlacements) {
         for (name, placement) in placements
             .0
             .iter()
             .filter(|(_, placement)| placement.plain().is_none())
         {
             if let Some(entry) = self.entries.get_mut(name) {
-                place(Arc::make_mut(&mut entry.info), ring, *placement);
+                apply_placement(Arc::make_mut(&mut entry.info), ring, *placement);
             }
         }
         self.index();
@@ -463,10 +463,10 @@ impl Catalogue {
         }
         let mut info = default_info(name);
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
-        fit(&mut info, n);
+        set_replica_count(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
         if let Some(placement) = self.first_placement(options, ring)? {
-            place(&mut info, ring, placement);
+            apply_placement(&mut info, ring, placement);
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
@@ -518,7 +518,7 @@ impl Catalogue {
 
     /// Returns an id that no bucket and no index has had.
     fn new_id(&mut self, author: NodeId) -> u64 {
-        let maker = author.get() % MAKERS;
+        let maker = author.get() % CREATORS_MAX;
         let first = self.incarnation();
         let made = self.made.entry(maker).or_insert(first);
         *made += 1;
@@ -681,7 +681,7 @@ impl Catalogue {
     /// If the bytes are damaged, have too many entries, or another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
         let encoded = decode_body::<Encoded>(bytes).map_err(|_| BadCatalogue)?;
-        let many = encoded.entries.len() > BUCKETS_MAX || MAKERS < encoded.made.len() as u64;
+        let many = encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.made.len() as u64;
         if encoded.format != FORMAT || many {
             return Err(BadCatalogue);
         }

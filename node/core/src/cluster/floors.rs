@@ -2,7 +2,7 @@
 //!
 //! Nobody knows the last version of a lost key, but there is a bound. A version rises by one with each write,
 //! and no key is written once per microsecond. After a tombstone is collected, it jumps to the GC epoch,
-//! which grows by 2^32 with each epoch. So every version in the cluster is below the *ceiling*:
+//! which grows by 2^32 with each ring epoch. So every version in the cluster is below the *ceiling*:
 //!
 //! ```text
 //! time in microseconds + 2^32 * next epoch + offset
@@ -25,7 +25,7 @@ use crate::model::versions::strong::apply::BucketFloor;
 pub(super) const FLOOR_MAX: u64 = 1 << 52;
 /// How many names of dropped strong buckets the cluster remembers.
 pub(super) const DROPPED_MAX: usize = 256;
-/// For how many epochs a forced change allows, on which the lost majority may have agreed by itself.
+/// A forced ring change assumes that the lost majority has agreed on at most this many further epochs.
 const UNSEEN_EPOCHS: u64 = 64;
 
 /// What bounds all versions that the cluster has given out. The members agree on it with the buckets.

@@ -24,7 +24,7 @@ use crate::{
 /// Time between two heartbeats to a peer that answers, or that is out of reach.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an unanswered heartbeat is repeated.
-const REPEAT: Duration = Duration::from_millis(125);
+const RESEND_INTERVAL: Duration = Duration::from_millis(125);
 /// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
 /// are lost, that happens by chance to one series in a thousand.
 const UNANSWERED_MAX: u32 = 10;
@@ -32,7 +32,7 @@ const UNANSWERED_MAX: u32 = 10;
 const FRESH_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct PeerBeats {
+struct PeerHeartbeats {
     /// Heartbeats since the peer's last answer.
     unanswered: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
@@ -41,7 +41,7 @@ struct PeerBeats {
     boot: Option<u64>,
 }
 
-impl PeerBeats {
+impl PeerHeartbeats {
     const fn is_lost(self) -> bool {
         self.unanswered > UNANSWERED_MAX
     }
@@ -54,7 +54,7 @@ impl PeerBeats {
 /// The heartbeats to all peers.
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
-    peers: BTreeMap<NodeId, PeerBeats>,
+    peers: BTreeMap<NodeId, PeerHeartbeats>,
     /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in an answer
     /// shows how old the heartbeat is, and answers meant for an earlier process are not taken as recent.
     first_id: u64,
@@ -103,13 +103,13 @@ impl Heartbeats {
     }
 
     /// Returns where a peer serves Redis clients. `None` if it serves none, or is out of reach.
-    pub(crate) fn redis_of(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn redis_address_of(&self, node: NodeId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Redis)?;
         self.reaches(node).then_some(address.as_str())
     }
 
     /// Returns where a peer serves HTTP, even if it is out of reach: a client may still reach it.
-    pub(crate) fn http_of(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn http_address_of(&self, node: NodeId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Http)?;
         Some(address.as_str())
     }
@@ -153,7 +153,7 @@ impl Heartbeats {
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
         // retry. Otherwise a heartbeat that was only just sent would count as unanswered.
         self.next_timeout = if awaits {
-            now + REPEAT
+            now + RESEND_INTERVAL
         } else {
             self.next_round
         };
@@ -194,7 +194,7 @@ impl Heartbeats {
                 out.emit(InternalEvent::Reached(from));
             }
             peer.unanswered = 0;
-        } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
+        } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + RESEND_INTERVAL <= now) {
             // A message came from an unreachable peer, so the link may work again: send a heartbeat now.
             peer.prompted = Some(now);
             let addresses = self.own_addresses.clone();
@@ -213,7 +213,7 @@ impl Heartbeats {
 
     /// Marks a peer as out of reach.
     #[cfg(test)]
-    pub(crate) fn lose(&mut self, node: NodeId) {
+    pub(crate) fn mark_unreachable(&mut self, node: NodeId) {
         self.peers.entry(node).or_default().unanswered = UNANSWERED_MAX + 1;
     }
 }
@@ -299,10 +299,10 @@ mod tests {
         for address in [Some("b:6379"), None, Some("b:6380")] {
             peer.offer(test.now, ClientProtocol::Redis, address.map(str::to_owned));
             test.hear(&peer.answer(id, 1));
-            assert_eq!(test.heartbeats.redis_of(node(2)), address);
+            assert_eq!(test.heartbeats.redis_address_of(node(2)), address);
         }
-        test.heartbeats.lose(node(2));
-        assert_eq!(test.heartbeats.redis_of(node(2)), None);
+        test.heartbeats.mark_unreachable(node(2));
+        assert_eq!(test.heartbeats.redis_address_of(node(2)), None);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! for a replica that suddenly becomes slow.
 
 /// The budget that each read adds, in hundredths of a hedge.
-const EARNED: u32 = 5;
+const DEPOSIT_PER_READ: u32 = 5;
 const PRICE: u32 = 100;
 const FIRST: u32 = 10 * PRICE;
 const MOST: u32 = 50 * PRICE;
@@ -36,11 +36,11 @@ impl Hedging {
     /// Records the start of a read, which adds to the budget.
     pub(crate) fn read(&mut self) {
         self.reads += 1;
-        self.credit = MOST.min(self.credit + EARNED);
+        self.credit = MOST.min(self.credit + DEPOSIT_PER_READ);
     }
 
     /// Takes a hedge from the budget. False if the budget is exhausted.
-    pub(crate) const fn may(&mut self) -> bool {
+    pub(crate) const fn try_hedge(&mut self) -> bool {
         if self.credit < PRICE {
             self.denied += 1;
             return false;
@@ -65,7 +65,7 @@ impl Hedging {
     /// True if there were no more hedges than the reads have paid for.
     #[must_use]
     pub fn is_within_budget(&self) -> bool {
-        let paid = u64::from(FIRST) + self.reads * u64::from(EARNED);
+        let paid = u64::from(FIRST) + self.reads * u64::from(DEPOSIT_PER_READ);
         self.hedged * u64::from(PRICE) <= paid
     }
 }
@@ -79,7 +79,7 @@ mod tests {
         let mut hedging = Hedging::default();
         for _ in 0..10_000 {
             hedging.read();
-            hedging.may();
+            hedging.try_hedge();
         }
         assert!((500..=510).contains(&hedging.hedged()), "{hedging:?}");
         assert!(hedging.denied() > 9_000 && hedging.is_within_budget());
@@ -87,7 +87,7 @@ mod tests {
             hedging.read();
         }
         let before = hedging.hedged();
-        while hedging.may() {}
+        while hedging.try_hedge() {}
         assert_eq!(hedging.hedged() - before, 50);
     }
 }

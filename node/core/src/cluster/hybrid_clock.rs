@@ -28,7 +28,7 @@ use quorate_wire::{ErrorBody, Limit};
 use crate::{
     effect::api::Moment,
     model::versions::Stamp,
-    storage::{Table, Ticket, Unreadable, Write, fact},
+    storage::{Table, Ticket, Unreadable, Write, metadata},
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
@@ -77,7 +77,7 @@ const WHY_NO_TIME: &str = "this request depends on the time, and no majority of 
     more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
-pub(crate) fn no_time() -> ErrorBody {
+pub(crate) fn unknown_time_error() -> ErrorBody {
     let message =
         format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
     ErrorBody::overloaded(Limit::ClocksCompared, message)
@@ -197,7 +197,7 @@ impl HybridClock {
 
     /// Sets the other members of this node's site. A majority of their clocks is enough while no majority of
     /// all agrees.
-    pub(crate) fn expect_in_site(&mut self, members: Vec<NodeId>) {
+    pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
         self.site = members;
         self.sort();
     }
@@ -314,7 +314,7 @@ impl HybridClock {
 
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
     /// [`reading`](Self::reading) records that request.
-    pub(crate) const fn wants_to_read(&self) -> bool {
+    pub(crate) const fn needs_stored_bound(&self) -> bool {
         matches!(self.bound, Bound::Unread(None))
     }
 
@@ -385,11 +385,11 @@ impl HybridClock {
 fn encode(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
-    fact::with_checksum(out)
+    metadata::with_checksum(out)
 }
 
 fn decode(bytes: &[u8]) -> Option<u64> {
-    let ms = fact::checked(bytes)?.strip_prefix(b"QSB\x01")?;
+    let ms = metadata::checked(bytes)?.strip_prefix(b"QSB\x01")?;
     ms.try_into().ok().map(u64::from_le_bytes)
 }
 

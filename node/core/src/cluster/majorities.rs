@@ -14,7 +14,7 @@ use crate::{
     storage::BucketId,
 };
 
-/// The cache begins anew at this many ranges.
+/// The cache is cleared at this many ranges.
 const RANGES_MAX: usize = 64;
 
 /// The distinct majorities of ranges of partitions, in one configuration.

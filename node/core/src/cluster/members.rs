@@ -3,7 +3,7 @@
 //!
 //! A *pending member* has joined the cluster and is not in the ring. The member that admits a node
 //! announces it to all others. If a message is lost, a later progress report repeats it. A pending
-//! member also asks again to join until it has a place in the ring. `admission` decides what it may do.
+//! member also asks again to join until it is in the ring. `admission` decides what it may do.
 //!
 //! A node that starts at another address announces it to each peer until that peer has reached it.
 //! A node outside the ring is forgotten when no node has heard from it for long, or when it is down
@@ -35,7 +35,7 @@ use crate::{
 
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
-    /// after `recall`, which loads the previously announced address from disk.
+    /// after `load_known_members`, which loads the previously announced address from disk.
     pub(crate) fn set_own_address(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.set_own_address(own);
         self.correct_own_address(out);
@@ -43,7 +43,7 @@ impl Cluster {
 
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
     /// that an earlier process has stored on disk.
-    pub(crate) fn recall(&mut self, out: &mut Outbox, known: &KnownMembers) {
+    pub(crate) fn load_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.listed {
             // The file lists a founder for ever. If one has left the ring and still matters, the stored list
             // has it. Otherwise garbage collection would wait for it again after each restart.
@@ -54,7 +54,7 @@ impl Cluster {
             }
         }
         if let Some(members) = &known.stored {
-            self.remember(out, members);
+            self.restore_members(out, members);
         }
     }
 
@@ -63,7 +63,7 @@ impl Cluster {
         let heard = LastHeard::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {
-            self.expect_at(out, id, &member.address);
+            self.set_provisional_address(out, id, &member.address);
             return;
         }
         self.upsert_pending(
@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Restores the nodes that an earlier process knew. It is unknown when they were last heard
     /// from, so they are forgotten soon unless another node has heard from them.
-    pub(crate) fn remember(&mut self, out: &mut Outbox, members: &[u8]) {
+    pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let long = self.limits.forget_after.as_secs();
         for mut record in records_from_bytes(members) {
             record.away_s = record.away_s.max(long - long / 8);
@@ -118,7 +118,7 @@ impl Cluster {
         let applicant =
             known.is_none_or(|known| known.applicant) || self.config.removed.contains(&member.id);
         if known.is_none() && self.pending_members.len() >= MEMBERS_MAX {
-            let message = format!("{MEMBERS_MAX} nodes wait for a place in the ring already");
+            let message = format!("{MEMBERS_MAX} nodes already wait to enter the ring");
             return Err(ErrorBody::overloaded(Limit::Members, message));
         }
         let known = known.map_or(0, |known| known.version);
@@ -131,7 +131,7 @@ impl Cluster {
             applicant,
         };
         if self.upsert_pending(out, pending) {
-            self.spread_members(out);
+            self.broadcast_members(out);
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Cluster {
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
-        let at = self.located(known).address;
+        let at = self.with_current_address(known).address;
         if at == asks.address {
             return Ok(());
         }
@@ -167,7 +167,7 @@ impl Cluster {
         }
         let version = self.addresses.version(known.id).saturating_add(1);
         if self.relocate(out, known.id, &asks.address, version) {
-            self.spread_members(out);
+            self.broadcast_members(out);
         }
         Ok(())
     }
@@ -180,11 +180,11 @@ impl Cluster {
         };
         let version = self.addresses.version(own.id);
         if let Some(member) = self.config.member(own.id) {
-            if self.located(member).address == own.address {
+            if self.with_current_address(member).address == own.address {
                 return;
             }
             self.addresses
-                .moves(own.id, &own.address, version.saturating_add(1));
+                .update(own.id, &own.address, version.saturating_add(1));
         } else if let Some(known) = self.pending_members.get(&own.id) {
             if known.member.address == own.address {
                 return;
@@ -200,9 +200,9 @@ impl Cluster {
         } else {
             return;
         }
-        let peers = self.everybody_else();
-        self.addresses.tell(peers);
-        self.spread_members(out);
+        let peers = self.all_peers();
+        self.addresses.mark_unaware(peers);
+        self.broadcast_members(out);
     }
 
     /// Records another address of a ring member. True if the address book has changed.
@@ -216,24 +216,29 @@ impl Cluster {
         let Some(member) = self.config.member(node).cloned() else {
             return false;
         };
-        let before = self.located(&member);
-        if !self.addresses.moves(node, address, version) {
+        let before = self.with_current_address(&member);
+        if !self.addresses.update(node, address, version) {
             return false;
         }
-        let after = self.located(&member);
+        let after = self.with_current_address(&member);
         if node != self.me && after != before {
             out.event(Event::MemberMoved {
                 name: after.name.clone(),
                 address: after.address.clone(),
             });
-            out.push(Output::Meet(after));
+            out.push(Output::Connect(after));
         }
         true
     }
 
     /// Sets a provisional address for a member of the cluster's initial ring. It is used until that
     /// member announces its own address.
-    pub(crate) fn expect_at(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
+    pub(crate) fn set_provisional_address(
+        &mut self,
+        out: &mut Outbox,
+        node: NodeId,
+        address: &str,
+    ) {
         let config = Arc::clone(&self.config);
         let listed = config.member(node);
         let moved = listed.is_some_and(|member| member.address != address);
@@ -249,7 +254,7 @@ impl Cluster {
     }
 
     /// Forgets nodes outside the ring that no node has heard from for `forget_after`.
-    pub(crate) fn forget_the_lost(&mut self, out: &mut Outbox) {
+    pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
         let after = self.limits.forget_after;
         self.addresses.expire(now, after);
@@ -260,13 +265,13 @@ impl Cluster {
             if let Some(pending) = self.pending_members.get_mut(&node) {
                 if heard {
                     pending.heard = LastHeard::now(now);
-                } else if after <= pending.heard.away(now) {
+                } else if after <= pending.heard.elapsed(now) {
                     lost.push(node);
                 }
             }
         }
         for node in &lost {
-            self.part(out, *node);
+            self.disconnect(out, *node);
         }
         if !lost.is_empty() {
             self.store_members(out);
@@ -274,10 +279,10 @@ impl Cluster {
     }
 
     /// Ends all contact with a node. If it starts again, it notices that nobody calls, and asks to join.
-    fn part(&mut self, out: &mut Outbox, node: NodeId) {
+    fn disconnect(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove(node);
         self.addresses.reached(node);
-        out.push(Output::Part(node));
+        out.push(Output::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
             out.event(Event::MemberForgotten { name });
@@ -287,7 +292,7 @@ impl Cluster {
 
     /// Forgets a node that an operator has removed, possibly through another node. True if it was
     /// not forgotten before.
-    pub(crate) fn take_leave(
+    pub(crate) fn apply_removal(
         &mut self,
         out: &mut Outbox,
         member: Member,
@@ -305,11 +310,11 @@ impl Cluster {
             version,
             since,
         };
-        let news = self.addresses.forget(gone);
-        if news {
-            self.part(out, id);
+        let has_changed = self.addresses.forget(gone);
+        if has_changed {
+            self.disconnect(out, id);
         }
-        news
+        has_changed
     }
 
     /// Handles an operator's request to forget a node outside the ring. Fails while that node is
@@ -318,7 +323,7 @@ impl Cluster {
         let id = NodeId::of_name(name);
         if self.has_heard(id) || id == self.me {
             let message = format!(
-                "{name} has no place in the ring, and is up: stop it, and say so again once \
+                "{name} is not in the ring, and is up: stop it, and say so again once \
                  cluster status shows it down"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
@@ -326,17 +331,17 @@ impl Cluster {
         if let Some(pending) = self.pending_members.get(&id).cloned() {
             let since = LastHeard::now(self.now.mono);
             let version = pending.version.saturating_add(1);
-            if !self.take_leave(out, pending.member, version, since) {
+            if !self.apply_removal(out, pending.member, version, since) {
                 let message = "too many nodes were forgotten lately";
                 return Err(ErrorBody::overloaded(Limit::Members, message));
             }
-            self.spread_members(out);
+            self.broadcast_members(out);
         }
         Ok(())
     }
 
     /// Merges the list of nodes that another node knows.
-    pub(crate) fn take_members(&mut self, out: &mut Outbox, members: &[u8]) {
+    pub(crate) fn merge_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let mut changed = false;
         for record in records_from_bytes(members) {
             changed |= self.upsert_record(out, &record);
@@ -355,7 +360,7 @@ impl Cluster {
         let away = Duration::from_secs(record.away_s);
         let heard = LastHeard::ago(self.now.mono, away);
         if record.gone {
-            return self.take_leave(out, member, version, heard);
+            return self.apply_removal(out, member, version, heard);
         }
         if self.config.member(member.id).is_some() {
             return version != 0 && self.relocate(out, member.id, &member.address, version);
@@ -376,7 +381,7 @@ impl Cluster {
     fn upsert_pending(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
         let id = pending.member.id;
         let now = self.now.mono;
-        if self.config.member(id).is_some() || self.addresses.is_gone(id, pending.version) {
+        if self.config.member(id).is_some() || self.addresses.is_forgotten(id, pending.version) {
             return false;
         }
         let full = self.pending_members.len() >= MEMBERS_MAX;
@@ -386,12 +391,12 @@ impl Cluster {
                 return false;
             }
             None if full => return false,
-            None if pending.heard.away(now) >= self.limits.forget_after => return false,
+            None if pending.heard.elapsed(now) >= self.limits.forget_after => return false,
             Some(_) | None => {}
         }
         self.gossip.add(now, id);
         if id != self.me {
-            let upsert_pending = Output::Meet(pending.member.clone());
+            let upsert_pending = Output::Connect(pending.member.clone());
             out.push(upsert_pending);
         }
         self.pending_members.insert(id, pending);
@@ -401,12 +406,15 @@ impl Cluster {
 
     /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
-    pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+    pub(crate) fn retain_departed_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = LastHeard::now(self.now.mono);
-        self.forget_the_dead(out, before);
+        self.remove_dead_members(out, before);
         for member in leavers(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
-                let (member, version) = (self.located(member), self.addresses.version(member.id));
+                let (member, version) = (
+                    self.with_current_address(member),
+                    self.addresses.version(member.id),
+                );
                 self.addresses.leave(member.id);
                 self.upsert_pending(
                     out,
@@ -423,13 +431,13 @@ impl Cluster {
         for node in self.config.concerned() {
             self.gossip.add(self.now.mono, node);
             self.addresses.cancel_removal(node);
-            let place = self.pending_members.remove(&node);
+            let removed = self.pending_members.remove(&node);
             let ringed = self.config.member(node);
-            if let (Some(place), Some(ringed)) = (place, ringed)
-                && place.member.address != ringed.address
+            if let (Some(removed), Some(ringed)) = (removed, ringed)
+                && removed.member.address != ringed.address
             {
                 self.addresses
-                    .moves(node, &place.member.address, place.version);
+                    .update(node, &removed.member.address, removed.version);
             }
         }
         self.connect_to_members(out);
@@ -437,13 +445,13 @@ impl Cluster {
 
     /// Records as removed the dead members that the configuration no longer lists. A node that has missed
     /// their removal takes them for nodes that have left, and would make garbage collection wait for them.
-    fn forget_the_dead(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+    fn remove_dead_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let dead = [before.dead.as_slice(), &self.config.dead].concat();
         let mut changed = false;
         for member in dead.into_iter().filter_map(|id| before.member(id)) {
             let version = self.addresses.version(member.id).saturating_add(1);
             let since = LastHeard::now(self.now.mono);
-            changed |= self.take_leave(out, member.clone(), version, since);
+            changed |= self.apply_removal(out, member.clone(), version, since);
         }
         if changed {
             self.store_members(out);
@@ -455,14 +463,16 @@ impl Cluster {
         let old = self.config.old.iter().flat_map(Ring::members);
         let all = self.config.ring.members().iter().chain(old);
         let others = all.filter(|member| member.id != self.me);
-        let others: Vec<_> = others.map(|member| self.located(member)).collect();
+        let others: Vec<_> = others
+            .map(|member| self.with_current_address(member))
+            .collect();
         for member in others {
-            out.push(Output::Meet(member));
+            out.push(Output::Connect(member));
         }
     }
 
     /// Returns all other nodes of the cluster, whether they are in the ring or not.
-    pub(crate) fn everybody_else(&self) -> Vec<NodeId> {
+    pub(crate) fn all_peers(&self) -> Vec<NodeId> {
         let mut peers = self.config.concerned();
         peers.extend(self.pending_members.keys().copied());
         peers.retain(|node| *node != self.me);
@@ -470,7 +480,7 @@ impl Cluster {
     }
 
     /// Sends the list of known nodes to some peers.
-    pub(crate) fn tell_members(&self, out: &mut Outbox, peers: &[NodeId]) {
+    pub(crate) fn send_members(&self, out: &mut Outbox, peers: &[NodeId]) {
         let known = self.records(&self.config);
         if known.is_empty() {
             return;
@@ -484,9 +494,9 @@ impl Cluster {
     }
 
     /// Stores the list of known nodes, and sends it to all others.
-    pub(crate) fn spread_members(&self, out: &mut Outbox) {
+    pub(crate) fn broadcast_members(&self, out: &mut Outbox) {
         self.store_members(out);
-        self.tell_members(out, &self.everybody_else());
+        self.send_members(out, &self.all_peers());
     }
 
     /// Stores the list of known nodes.
@@ -510,7 +520,7 @@ impl Cluster {
         for gone in self.addresses.gone() {
             let record = MemberRecord {
                 version: gone.version,
-                away_s: gone.since.away(now).as_secs(),
+                away_s: gone.since.elapsed(now).as_secs(),
                 gone: true,
                 ..MemberRecord::from(&gone.member)
             };
@@ -519,14 +529,14 @@ impl Cluster {
         for member in leavers(&self.config, &after.dead) {
             let record = MemberRecord {
                 left: true,
-                ..MemberRecord::from(&self.located(member))
+                ..MemberRecord::from(&self.with_current_address(member))
             };
             all.insert(member.id, record);
         }
         for (id, pending) in &self.pending_members {
             let record = MemberRecord {
                 version: pending.version,
-                away_s: pending.heard.away(now).as_secs(),
+                away_s: pending.heard.elapsed(now).as_secs(),
                 left: pending.left,
                 applicant: pending.applicant,
                 ..MemberRecord::from(&pending.member)

@@ -63,7 +63,7 @@ impl Cluster {
 
     /// Returns those of the key's owners that serve the clients of this node: all of a strong key, and those
     /// of one site otherwise.
-    pub(crate) fn near_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn serving_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
         self.quorum(record_key, Threshold::All).owners().to_vec()
     }
 
@@ -267,7 +267,7 @@ impl Cluster {
     }
 
     /// True if this node owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_here(&self, record_key: &RecordKey) -> bool {
+    pub(crate) fn is_owned_here(&self, record_key: &RecordKey) -> bool {
         self.belongs_to(self.me, record_key)
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Each replica gets its own timeout from the estimator of TCP (RFC 6298: smoothed round trip time
 //! and deviation). If a replica is silent for longer, another one is tried. Slow peers are asked
-//! last. Since the last ones may never be asked, each occasionally gets a trial request whose
-//! answer nobody waits for, so that it regains its place when it is fast again. Gossip decides
+//! last. Since the last ones may never be asked, each occasionally gets a probe whose
+//! answer nobody waits for, so that it is preferred again when it is fast again. Gossip decides
 //! whether a peer is alive.
 //!
 //! A second estimate is the time within which a peer answers nearly all reads. It moves in steps:
@@ -19,13 +19,13 @@ use quorate_ring::NodeId;
 use crate::{cluster::hedging::Hedging, message::RpcId, model::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
-const FIRST_GUESS: Duration = Duration::from_millis(50);
+const INITIAL_LATENCY: Duration = Duration::from_millis(50);
 /// A peer's *usual time* is the read latency that only one read in this many exceeds.
-const USUALLY: u64 = 50;
+const READS_PER_SLOW_READ: u64 = 50;
 /// Each fast read lowers the estimate of a peer's usual read latency by the fraction `1 / STEP`.
 const STEP: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
-const TRY_AFTER: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 struct RoundTrip {
@@ -35,7 +35,7 @@ struct RoundTrip {
 
 /// A request that only measures the latency of a peer: no operation waits for its answer.
 #[derive(Clone, Copy, Debug)]
-struct Trial {
+struct Probe {
     rpc: RpcId,
     sent: Instant,
 }
@@ -48,7 +48,7 @@ pub(crate) struct Peers {
     usual: BTreeMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
     asked: BTreeMap<NodeId, Instant>,
-    trials: BTreeMap<NodeId, Trial>,
+    probes: BTreeMap<NodeId, Probe>,
     /// How many reads may be hedged.
     pub(crate) hedging: Hedging,
 }
@@ -67,38 +67,38 @@ impl Peers {
     }
 
     /// Records that a peer is sent a request whose answer will be timed.
-    pub(crate) fn asks(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn record_request(&mut self, peer: NodeId, now: Instant) {
         self.asked.insert(peer, now);
     }
 
     /// Returns the first of these peers that got no request for a while, so that its latency should
     /// be measured again.
-    pub(crate) fn due(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
+    pub(crate) fn due_for_probe(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
         let is_due_for_probe = |peer: &NodeId| {
             let asked = self.asked.get(peer);
-            asked.is_none_or(|asked| now.since(*asked) >= TRY_AFTER)
+            asked.is_none_or(|asked| now.since(*asked) >= PROBE_INTERVAL)
         };
         peers.iter().copied().find(is_due_for_probe)
     }
 
-    /// Records that a peer is sent a trial request, which only measures its latency. If the
+    /// Records that a peer is sent a probe, which only measures its latency. If the
     /// previous one is still unanswered, the time since then counts as silence of the peer.
-    pub(crate) fn tries(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
-        self.asks(peer, now);
-        let trial = Trial { rpc, sent: now };
-        if let Some(last) = self.trials.insert(peer, trial) {
-            self.silent(peer, now.since(last.sent));
+    pub(crate) fn record_probe(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
+        self.record_request(peer, now);
+        let probe = Probe { rpc, sent: now };
+        if let Some(last) = self.probes.insert(peer, probe) {
+            self.record_timeout(peer, now.since(last.sent));
         }
     }
 
     /// Records a peer's latency if `rpc` answers the request that was sent only to measure it. This
     /// sample has more weight than others, because the remembered latency may be outdated.
-    pub(crate) fn tried(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
-        let Some(trial) = self.trials.get(&peer).filter(|trial| trial.rpc == rpc) else {
+    pub(crate) fn record_probe_reply(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
+        let Some(probe) = self.probes.get(&peer).filter(|probe| probe.rpc == rpc) else {
             return;
         };
-        let elapsed = now.since(trial.sent);
-        self.trials.remove(&peer);
+        let elapsed = now.since(probe.sent);
+        self.probes.remove(&peer);
         self.answered(peer, elapsed);
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
         if let Some(latency) = self.latency.get_mut(&peer) {
@@ -107,7 +107,7 @@ impl Peers {
     }
 
     /// Records that a peer has been silent for `elapsed`, which raises its expected latency.
-    pub(crate) fn silent(&mut self, peer: NodeId, elapsed: Duration) {
+    pub(crate) fn record_timeout(&mut self, peer: NodeId, elapsed: Duration) {
         if self.expected(peer) < elapsed {
             self.answered(peer, elapsed);
         }
@@ -117,34 +117,34 @@ impl Peers {
     pub(crate) fn expected(&self, peer: NodeId) -> Duration {
         self.latency
             .get(&peer)
-            .map_or(FIRST_GUESS, |l| Duration::from_micros(l.smooth_us))
+            .map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
     }
 
     /// Lowers the estimate of a peer's usual read latency slightly, after a read that was faster than that.
-    pub(crate) fn was_quick(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
+    pub(crate) fn record_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
         let first = || nanos(elapsed).saturating_mul(4);
         let usual = self.usual.entry(peer).or_insert_with(first);
         *usual = within(*usual - *usual / STEP, limits);
     }
 
     /// Raises the estimate of a peer's usual read latency, after a read that was slower than that.
-    pub(crate) fn took_long(&mut self, peer: NodeId, limits: &Limits) {
-        let usual = nanos(self.usual(peer, limits));
-        let longer = usual + usual / STEP * (USUALLY - 1);
+    pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
+        let usual = nanos(self.tail_latency(peer, limits));
+        let longer = usual + usual / STEP * (READS_PER_SLOW_READ - 1);
         self.usual.insert(peer, within(longer, limits));
     }
 
     /// Returns the time within which a peer answers nearly all reads.
-    pub(crate) fn usual(&self, peer: NodeId, limits: &Limits) -> Duration {
+    pub(crate) fn tail_latency(&self, peer: NodeId, limits: &Limits) -> Duration {
         let usual = self.usual.get(&peer).copied().map(Duration::from_nanos);
-        usual.unwrap_or(FIRST_GUESS).max(limits.hedge_min)
+        usual.unwrap_or(INITIAL_LATENCY).max(limits.hedge_min)
     }
 
     /// Returns the timeout after which another replica should be tried.
     pub(crate) fn limit(&self, peer: NodeId, limits: &Limits) -> Duration {
         self.latency
             .get(&peer)
-            .map_or(FIRST_GUESS * 2, |l| {
+            .map_or(INITIAL_LATENCY * 2, |l| {
                 Duration::from_micros(l.smooth_us + 4 * l.deviation_us)
             })
             .clamp(limits.replica_limit_min, limits.replica_limit_max)
@@ -172,20 +172,20 @@ mod tests {
         // The latencies are evenly distributed from 2 to 12 ms, in mixed order.
         for turn in 0..20_000_u64 {
             let takes = Duration::from_micros(2_000 + turn * 7_919 % 10_000);
-            if peers.usual(peer, &limits) < takes {
-                peers.took_long(peer, &limits);
+            if peers.tail_latency(peer, &limits) < takes {
+                peers.record_slow_read(peer, &limits);
                 long += u32::from(turn >= 10_000);
             } else {
-                peers.was_quick(peer, takes, &limits);
+                peers.record_fast_read(peer, takes, &limits);
             }
         }
         assert!((150..=250).contains(&long), "of 10,000: {long}");
-        let usual = peers.usual(peer, &limits);
+        let usual = peers.tail_latency(peer, &limits);
         assert!((10..13).contains(&usual.as_millis()), "{usual:?}");
         for _ in 0..100 {
-            peers.took_long(peer, &limits);
+            peers.record_slow_read(peer, &limits);
         }
-        assert_eq!(peers.usual(peer, &limits), limits.replica_limit_max);
+        assert_eq!(peers.tail_latency(peer, &limits), limits.replica_limit_max);
     }
 
     #[test]
@@ -199,21 +199,21 @@ mod tests {
             peers.answered(slow, ms(400));
             peers.answered(quick, ms(1));
         }
-        peers.asks(slow, now);
-        assert_eq!(peers.due(&[slow], now), None, "just asked");
-        let mut trials = 0;
+        peers.record_request(slow, now);
+        assert_eq!(peers.due_for_probe(&[slow], now), None, "just asked");
+        let mut probes = 0;
         while ms(2) < peers.expected(slow) {
-            now = now + TRY_AFTER;
-            peers.asks(quick, now);
-            assert_eq!(peers.due(&[quick, slow], now), Some(slow));
-            peers.tries(slow, RpcId(trials), now);
-            peers.tried(slow, RpcId(trials + 1), now + ms(1));
-            peers.tried(slow, RpcId(trials), now + ms(1));
-            trials += 1;
+            now = now + PROBE_INTERVAL;
+            peers.record_request(quick, now);
+            assert_eq!(peers.due_for_probe(&[quick, slow], now), Some(slow));
+            peers.record_probe(slow, RpcId(probes), now);
+            peers.record_probe_reply(slow, RpcId(probes + 1), now + ms(1));
+            peers.record_probe_reply(slow, RpcId(probes), now + ms(1));
+            probes += 1;
         }
-        assert!(trials < 12, "{trials}");
-        peers.tries(slow, RpcId(99), now);
-        peers.tries(slow, RpcId(100), now + TRY_AFTER);
+        assert!(probes < 12, "{probes}");
+        peers.record_probe(slow, RpcId(99), now);
+        peers.record_probe(slow, RpcId(100), now + PROBE_INTERVAL);
         assert!(ms(10) < peers.expected(slow), "silence is an answer too");
     }
 

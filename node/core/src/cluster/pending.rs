@@ -55,8 +55,8 @@ impl PendingMember {
     }
 }
 
-/// What nodes store and tell each other about a node, beyond what the ring says: that it waits for
-/// a place in the ring, has a new address, or was removed.
+/// What nodes store and tell each other about a node, beyond what the ring says: that it waits to enter the
+/// ring, has a new address, or was removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
     /// The name in the node's certificate.

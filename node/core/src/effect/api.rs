@@ -47,9 +47,9 @@ pub enum Output {
         response: Response,
     },
     /// Connect to this node. If it has moved, replace the connection to its old address.
-    Meet(Member),
+    Connect(Member),
     /// Close the connection to this node, and do not reconnect.
-    Part(NodeId),
+    Disconnect(NodeId),
     /// Work for the store. Exactly one completion follows, unless the process dies.
     Store(Command),
     /// An event for logs, metrics and the simulator's checks. No logic may depend on it.

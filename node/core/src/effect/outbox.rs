@@ -54,13 +54,13 @@ pub(crate) enum Continuation {
     Adopt(Arc<ClusterConfig>),
     Staged(StagedWaiter),
     Identity(Identity),
-    /// Note that this version of the table of known data directories is on disk, and answer the
+    /// Record that this version of the table of known data directories is on disk, and answer the
     /// peer that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
     Raised(GcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
     /// the epoch in which it left the ring.
-    CameBack(RingEpoch),
+    AwayCleared(RingEpoch),
     /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
     /// Mark this gap (a token range that the store lost to damage) as refilled.
@@ -160,7 +160,7 @@ impl Outbox {
         self.internal_events.push_back(event);
     }
 
-    /// Queues an internal event like [`tell`](Self::tell), but ahead of all other queued work.
+    /// Queues an internal event like [`emit`](Self::emit), but ahead of all other queued work.
     pub(crate) fn emit_first(&mut self, event: InternalEvent) {
         self.first.push_back(event);
     }
@@ -216,7 +216,7 @@ impl Outbox {
     }
 
     /// Removes and returns the purpose of the completed store scan with this ticket.
-    pub(crate) fn was_read(&mut self, ticket: Ticket) -> Option<Purpose> {
+    pub(crate) fn take_scan_purpose(&mut self, ticket: Ticket) -> Option<Purpose> {
         self.reads.remove(&ticket)
     }
 
@@ -227,7 +227,7 @@ impl Outbox {
 
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
-    pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Continuation> {
+    pub(crate) fn take_continuation(&mut self, ticket: Ticket) -> Option<Continuation> {
         let then = self.writes.remove(&ticket)?;
         // Otherwise an older identity, promise or configuration could be the one on disk.
         assert!(
@@ -272,7 +272,7 @@ impl Outbox {
         self.loopback.pop_front()
     }
 
-    pub(crate) fn poll_first(&mut self) -> Option<InternalEvent> {
+    pub(crate) fn poll_urgent_event(&mut self) -> Option<InternalEvent> {
         self.first.pop_front()
     }
 

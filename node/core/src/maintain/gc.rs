@@ -17,12 +17,10 @@
 //!
 //! # GC epochs
 //!
-//! The key space is cut into 256 *slots*. Each node has a GC epoch for each slot: a number that
-//! only rises. Every message that carries the state of a key also carries a GC epoch: the one its
-//! sender had when it *read the state from its store or created it*. An operation in progress keeps
-//! the GC epoch it began with, since it fetches everything later than that. A node never merges
-//! state that is older than its own GC epoch of the slot, whether a message brings it or one of
-//! its own operations fetched it. A refused sender reads its state again, and sends the result.
+//! [`GcEpoch`](crate::model::gc_epoch::GcEpoch) states the rules. An operation in progress keeps the GC epoch
+//! it began with, since it fetches everything later than that. A node never merges state that is older than
+//! its own GC epoch of the slot, whether a message brings it or one of its own operations fetched it. A
+//! refused sender reads its state again, and sends the result.
 //!
 //! So after the fence, no node can merge state that was read before the fence. State that is read
 //! after the fence is harmless:
@@ -74,7 +72,7 @@
 //!
 //! # Clocks
 //!
-//! A node begins a new epoch for a key whenever its own history of the key may be incomplete, so a
+//! A node begins a new actor epoch for a key whenever its own history of the key may be incomplete, so a
 //! long-lived key collects epochs. An epoch is closed when the clock has a newer one of the same
 //! node. The clock entry of a closed epoch without live versions has one use: it removes older
 //! states in which such a version is still live. By the argument above, no such states exist if all
@@ -88,8 +86,8 @@
 //!
 //! # Counters
 //!
-//! A counter gains a shard with each epoch, and a duplicate with each retry. The same rounds *fold* the old
-//! ones into one sum, also while the counter is busy: the owners vote only on that part, and store their
+//! A counter gains a shard with each actor epoch, and a duplicate with each retry. The same rounds *fold* the
+//! old ones into one sum, also while the counter is busy: the owners vote only on that part, and store their
 //! vote. After the fence they vote again, because a hint may have changed the part in between.
 //!
 //! Not decided here: what is durable (the store), who is a member (`quorate_ring`), and where hints

@@ -15,7 +15,7 @@ pub enum Goal {
     Collect,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     Compact,
-    /// Give a counter this base, in place of the shards and records that it sums up.
+    /// Give a counter this base, in place of the shards and duplicates that it sums up.
     Fold(Box<Base>),
 }
 
@@ -78,13 +78,13 @@ impl GcReadiness {
 pub enum GcMessage {
     /// Asks a member whether its records on disk are identical to those proposed for garbage collection.
     Vote {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The slot that contains all the candidate keys.
         slot: u8,
         /// The keys proposed for garbage collection, limited to those that the receiver owns. Ascending.
         candidates: Vec<Candidate>,
-        /// True for the second vote on folds, after the fence.
+        /// True for the second vote, which only counters need, after the fence.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         again: bool,
     },
@@ -100,7 +100,7 @@ pub enum GcMessage {
     /// Asks a member to refuse from now on all copies of records that were read earlier, in one slot. To do
     /// so, it raises the slot's GC epoch.
     Fence {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The slot that this message is about.
         slot: u8,
@@ -114,7 +114,7 @@ pub enum GcMessage {
     },
     /// Asks an owner to delete or compact these records, if they are still in the agreed state.
     Commit {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The slot that this message is about.
         slot: u8,

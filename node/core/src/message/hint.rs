@@ -57,7 +57,7 @@ pub enum HintMessage {
     /// Asks a fallback to keep a record for an owner that is down or silent. The answer is
     /// [`Message::Replicated`](crate::message::Message::Replicated).
     Store {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,

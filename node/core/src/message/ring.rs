@@ -36,7 +36,7 @@ pub struct Progress {
 /// A request that a node answers once it has adopted a cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirm {
-    /// The epoch (version number) of the cluster configuration to wait for.
+    /// The epoch of the cluster configuration to wait for.
     pub epoch: RingEpoch,
 }
 
@@ -46,14 +46,14 @@ pub enum RingMessage {
     /// Paxos phase 1: asks a voter to promise to ignore lower ballots, and to return what it
     /// accepted.
     Prepare {
-        /// The epoch (version number) of the cluster configuration that is being chosen.
+        /// The epoch of the cluster configuration that is being chosen.
         epoch: RingEpoch,
         /// The ballot.
         ballot: Ballot,
     },
     /// Paxos phase 2: asks a voter to accept a configuration.
     Propose {
-        /// The epoch (version number) of the cluster configuration that is being chosen.
+        /// The epoch of the cluster configuration that is being chosen.
         epoch: RingEpoch,
         /// The ballot.
         ballot: Ballot,
@@ -62,7 +62,7 @@ pub enum RingMessage {
     },
     /// A voter's answer to `Prepare` or `Propose`, sent once the vote is durable.
     Voted {
-        /// The epoch (version number) of the cluster configuration that the vote is about.
+        /// The epoch of the cluster configuration that the vote is about.
         epoch: RingEpoch,
         /// The ballot of the `Prepare` or `Propose` that this vote answers.
         ballot: Ballot,

@@ -170,7 +170,7 @@ pub struct Roots {
 pub enum TreeMessage {
     /// Asks a peer to compare the hashes of Merkle subtrees.
     Ask {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The placement (replication factor) of the buckets whose keys are compared.
         placement: Placement,
@@ -196,7 +196,7 @@ pub enum TreeMessage {
     },
     /// Asks for the keys of these leaves.
     AskLeaves {
-        /// The epoch (version number) of the sender's cluster configuration.
+        /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
         /// The placement (replication factor) of the buckets whose keys are wanted.
         placement: Placement,

@@ -342,7 +342,7 @@ impl Fixture {
     /// Stops a peer, and lets another peer report it as down.
     pub(crate) fn stop(&mut self, peer: NodeId) {
         self.down.insert(peer);
-        self.node.shared.cluster.heartbeats.lose(peer);
+        self.node.shared.cluster.heartbeats.mark_unreachable(peer);
         let witness = node(if peer == node(2) { 3 } else { 2 });
         let row = self.row(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer that it has just heard from.
@@ -403,7 +403,7 @@ impl Fixture {
                 }
                 Output::Store(command) => self.execute(command),
                 Output::Event(event) => self.events.push(event),
-                Output::Meet(_) | Output::Part(_) => {}
+                Output::Connect(_) | Output::Disconnect(_) => {}
             }
         }
     }

@@ -159,7 +159,7 @@ impl Parts {
         cluster.forget(out, name)?;
         let mut answer = self.rebalance.ring_answer(&shared.cx());
         answer.forgotten = true;
-        answer.note = format!("{name} had no place in the ring and is forgotten");
+        answer.note = format!("{name} was not in the ring and is forgotten");
         let response = Response::RingChange(Box::new(answer));
         shared.cx().reply(origin, response);
         Ok(())
@@ -226,7 +226,7 @@ impl Parts {
             Message::BaseMissing { id, key } => peers::base_missing(cx, from, id, &key),
             Message::Fetch { id, request, .. } => peers::fetch(cx, from, id, &request),
             Message::Fetched { id, .. } => {
-                cx.peers.tried(from, id, cx.now.mono);
+                cx.peers.record_probe_reply(from, id, cx.now.mono);
                 operations.reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
@@ -259,15 +259,16 @@ impl Parts {
             }
             Message::Strong { id, request, .. } => strong::serve::request(cx, from, id, request),
             Message::Members { members } => {
-                shared.cluster.take_members(&mut shared.out, &members);
+                shared.cluster.merge_members(&mut shared.out, &members);
             }
             Message::Announce { who, left, heard } => {
-                self.directory.announced(cx, from, &who, left, &heard);
+                self.directory
+                    .handle_announcement(cx, from, &who, left, &heard);
             }
             Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
             Message::Heartbeat { id, .. } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms, .. } => cx.observe_clock(from, id, wall_ms),
-            Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
+            Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
         }
     }
 
@@ -390,7 +391,7 @@ impl Parts {
                     self.refresh(shared, [raise.slot]);
                 }
             }
-            Continuation::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
+            Continuation::AwayCleared(_) => self.rebalance.report_soon(cx.now.mono),
             Continuation::Quarantine => self.directory.quarantine_written(cx),
             Continuation::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
             Continuation::Stamps => {
@@ -414,7 +415,7 @@ impl Parts {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let purpose = shared.out.was_read(ticket);
+        let purpose = shared.out.take_scan_purpose(ticket);
         let cx = &mut shared.cx();
         match purpose {
             Some(Purpose::Hints) => {
@@ -478,7 +479,9 @@ impl Parts {
         directory.adopted(&mut shared.cx());
         self.rebalance.plan_moves(&shared.cx(), operations, &before);
         // Register the members that have left the ring as known nodes, before any message is sent to them.
-        shared.cluster.keep_those_who_left(&mut shared.out, &before);
+        shared
+            .cluster
+            .retain_departed_members(&mut shared.out, &before);
         shared
             .cluster
             .record_staged(&mut shared.out, self.rebalance.staged());
@@ -496,7 +499,7 @@ impl Parts {
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
         // messages, or the node would acknowledge their records and then quarantine them too.
         self.directory.quarantine_on_rejoin(&mut shared.cx());
-        for (from, message) in self.rebalance.take_stash() {
+        for (from, message) in self.rebalance.take_postponed() {
             self.receive(shared, from, message);
         }
         // Transfers and the next step of a ring change start last, from the state set up above.
@@ -586,7 +589,7 @@ impl Parts {
                     self.sync.peer_up(&mut shared.cx(), update.node);
                     self.hints.peer_up(&mut shared.cx(), update.node);
                     self.directory.announce(&mut shared.cx(), update.node);
-                    self.rebalance.tell(&mut shared.cx(), update.node);
+                    self.rebalance.send_progress(&mut shared.cx(), update.node);
                 }
                 shared.out.event(Event::Membership(event));
             }

@@ -27,7 +27,7 @@ struct Timer {
 const TIMERS: &[Timer] = &[
     Timer {
         deadline: |_, shared| Some(shared.cluster.heartbeats.next_timeout()),
-        fire: |_, shared| shared.cluster.beat(&mut shared.out),
+        fire: |_, shared| shared.cluster.send_heartbeats(&mut shared.out),
     },
     Timer {
         deadline: |parts, _| parts.operations.next_timeout(),
@@ -55,7 +55,7 @@ const TIMERS: &[Timer] = &[
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),
         fire: |parts, shared| {
-            let unclean = parts.rebalance.unclean_pending(&shared.cx());
+            let unclean = parts.rebalance.departed_node_with_data(&shared.cx());
             parts.gc.timeout(&mut shared.cx(), unclean);
         },
     },
@@ -116,7 +116,7 @@ fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
 
 fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {
     if parts.rebalance.reports_at() <= shared.cluster.now.mono {
-        shared.cluster.forget_the_lost(&mut shared.out);
+        shared.cluster.expire_pending_members(&mut shared.out);
     }
     parts.rebalance.timeout(
         &mut shared.cx(),

@@ -92,7 +92,7 @@ impl<'a> View<'a> {
     pub fn redis_peers(self) -> Vec<(String, String)> {
         let cluster = &self.shared.cluster;
         let offer = |member: &Member| {
-            let address = cluster.heartbeats.redis_of(member.id)?;
+            let address = cluster.heartbeats.redis_address_of(member.id)?;
             Some((member.name.clone(), address.to_owned()))
         };
         cluster
@@ -107,7 +107,7 @@ impl<'a> View<'a> {
     pub fn http_addresses(self) -> Vec<(Member, Option<String>)> {
         let cluster = &self.shared.cluster;
         let with_address = |member: &Member| {
-            let address = cluster.heartbeats.http_of(member.id);
+            let address = cluster.heartbeats.http_address_of(member.id);
             (member.clone(), address.map(str::to_owned))
         };
         cluster.ring.members().iter().map(with_address).collect()
@@ -164,7 +164,7 @@ impl<'a> View<'a> {
         self.shared.cluster.gossip.state(node)
     }
 
-    /// All nodes that are in the ring, join or leave it, or wait for a place in it.
+    /// All nodes that are in the ring, join or leave it, or wait to enter it.
     #[must_use]
     pub fn members(self) -> Vec<Member> {
         let mut members = status::members(&self.shared.cluster);
@@ -238,7 +238,7 @@ impl<'a> View<'a> {
     /// The members of the ring that have stopped answering this node.
     #[must_use]
     pub fn out_of_reach(self) -> Vec<NodeId> {
-        self.shared.cluster.out_of_reach().collect()
+        self.shared.cluster.unreachable_members().collect()
     }
 
     /// Returns the members of which this node must reach a majority to serve its clients: those of its site,
@@ -260,7 +260,7 @@ impl<'a> View<'a> {
     pub fn has_quorum(self, bucket: &str) -> Option<bool> {
         let cluster = &self.shared.cluster;
         let bucket = cluster.catalogue.find(bucket).ok()?;
-        if cluster.out_of_reach().next().is_none() {
+        if cluster.unreachable_members().next().is_none() {
             return Some(true);
         }
         // The same rules as in `Cx::may_vote`, as far as this node knows the state of the others.
@@ -435,7 +435,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.load();
-        let stash = self.rebalance.stashed();
+        let postponed = self.rebalance.postponed_load();
         let hints = self.shared.replica.hints().load();
         let inquiries = self.hints.inquiries_load();
         let mut gauges = vec![
@@ -476,7 +476,7 @@ impl<'a> View<'a> {
                 self.watchers.len(),
                 self.shared.cluster.limits.watchers_max,
             ),
-            ("ring_stash", stash.0, stash.1),
+            ("ring_stash", postponed.0, postponed.1),
             // The maximum has slack, because a hint admitted just below the limit may exceed the limit.
             (
                 "hint_bytes",

@@ -113,7 +113,7 @@ impl Hasher {
     }
 
     /// Returns a hash for a leaf whose keys cannot be read. It differs on every node.
-    pub(crate) fn doubt_of_leaf(&mut self, leaf: u32) -> u64 {
+    pub(crate) fn unreadable_leaf(&mut self, leaf: u32) -> u64 {
         self.begin_other(u64::MAX, &leaf.to_le_bytes());
         self.finish_as_own()
     }

@@ -322,7 +322,7 @@ impl Cx<'_> {
         let lifecycle = self.replica.lifecycle();
         (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
             && named == Some(self.replica.identity().uuid)
-            && self.cluster.belongs_here(record_key)
+            && self.cluster.is_owned_here(record_key)
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.

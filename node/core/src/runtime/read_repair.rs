@@ -100,7 +100,7 @@ impl Repairs {
             .repairs_max
             .div_ceil(if waiter.is_some() { 1 } else { 2 });
         if self.running.len() >= room && !self.running.contains_key(&slot) {
-            tell(
+            notify_waiters(
                 out,
                 replica,
                 waiter,
@@ -122,7 +122,7 @@ impl Repairs {
                 let record = Record::of(version_set.clone());
                 bytes = format::encode(record_key, &record);
             } else {
-                tell(
+                notify_waiters(
                     out,
                     replica,
                     old.waiting,
@@ -168,7 +168,7 @@ impl Repairs {
             Verdict::Overloaded(limit) => Some(limit.as_str()),
             Verdict::Failed(reason) => Some(reason.as_str()),
         };
-        tell(out, from, repair.waiting, refusal);
+        notify_waiters(out, from, repair.waiting, refusal);
         true
     }
 
@@ -214,7 +214,7 @@ impl Repairs {
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));
-            tell(out, node, repair.waiting, Some("no answer"));
+            notify_waiters(out, node, repair.waiting, Some("no answer"));
         }
     }
 
@@ -241,7 +241,7 @@ impl Repairs {
     }
 }
 
-fn tell(
+fn notify_waiters(
     out: &mut Outbox,
     replica: NodeId,
     waiting: impl IntoIterator<Item = OpHandle>,

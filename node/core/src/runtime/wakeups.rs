@@ -27,21 +27,21 @@ pub(crate) struct Wakeups {
 
 impl Wakeups {
     /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
-    pub(crate) fn acquire(&mut self, key: OpHandle, now: Instant, max: usize) -> bool {
-        if self.awake.contains_key(&key) || self.queued.is_empty() && self.awake.len() < max {
-            self.awake.entry(key).or_insert(now);
+    pub(crate) fn acquire(&mut self, handle: OpHandle, now: Instant, max: usize) -> bool {
+        if self.awake.contains_key(&handle) || self.queued.is_empty() && self.awake.len() < max {
+            self.awake.entry(handle).or_insert(now);
             return true;
         }
-        if self.queued.insert(key) {
-            self.order.push_back(key);
+        if self.queued.insert(handle) {
+            self.order.push_back(handle);
         }
         false
     }
 
     /// Ends the operation's permit, or removes it from the queue.
-    pub(crate) fn release(&mut self, key: OpHandle) {
-        self.awake.remove(&key);
-        self.queued.remove(&key);
+    pub(crate) fn release(&mut self, handle: OpHandle) {
+        self.awake.remove(&handle);
+        self.queued.remove(&handle);
     }
 
     /// Gives a free permit to the first operation in the queue, and returns that operation.

@@ -297,7 +297,7 @@ fn begin_write(
 /// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
 fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
-    let owners = cx.cluster.near_owners(&write.record_key);
+    let owners = cx.cluster.serving_owners(&write.record_key);
     // This node sends a write to itself only after it has asked them. A write that is sent again may have
     // waited for the same owners already, and a second wait would use up its time.
     sender != cx.cluster.me && !write.is_resent && owners.iter().any(may_answer)
@@ -311,7 +311,7 @@ fn coordinator_role(
 ) -> Option<CoordinatorRole> {
     let cluster = cx.cluster;
     let me = cx.cluster.me;
-    let owners = cluster.near_owners(&write.record_key);
+    let owners = cluster.serving_owners(&write.record_key);
     let fallbacks = || {
         let fallbacks = write
             .sloppy

@@ -276,7 +276,7 @@ impl Indexes {
                 continue;
             };
             let held = Held::decode(&key, value);
-            let is_shared = cx.cluster.belongs_here(&key) && cx.cluster.owners(&key).len() > 1;
+            let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
             if held.is_suspect() && is_shared {
                 // This node's answers would lack the terms of lost versions. Wait for their recovery.
                 cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);

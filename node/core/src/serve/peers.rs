@@ -104,7 +104,7 @@ pub(crate) fn catch_up(
     done: &Done,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
-    let is_current = cx.may_acknowledge() && cx.cluster.belongs_here(record_key);
+    let is_current = cx.may_acknowledge() && cx.cluster.is_owned_here(record_key);
     let latest = if let Done::Read(Held::Present(stored)) = done
         && is_current
     {

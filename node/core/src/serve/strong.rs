@@ -84,7 +84,7 @@ fn check_reach(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
         cx.cluster.name(cx.cluster.me),
         up.len(),
         cx.cluster.names(down).join(", "),
-        cx.cluster.advice(),
+        cx.cluster.unreachable_advice(),
     );
     Err(ErrorBody::new(ErrorCode::Unavailable, message))
 }

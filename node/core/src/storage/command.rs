@@ -13,7 +13,7 @@ use super::scan::Bounds;
 /// Key in [`Table::Meta`] that marks a loss of data. The store sets it as soon as it notices the
 /// loss, so that a crash cannot hide it. Delete it in the batch that stores the node's new
 /// identity.
-pub const AMNESIA_KEY: &[u8] = b"\0amnesia";
+pub const DATA_LOSS_KEY: &[u8] = b"\0amnesia";
 
 /// Maximum length of a key in bytes. The limits of the engines are higher.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;

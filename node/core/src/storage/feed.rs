@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     command::{Table, Write},
-    fact::Format,
+    metadata::Format,
 };
 use crate::model::{
     key::{BucketId, RecordKey},
@@ -28,7 +28,7 @@ const FLOORS: Format = Format {
     version: 1,
 };
 
-/// A place in the logs of a data directory: how often it had been opened, and the number of a write. So no
+/// A position in the logs of a data directory: how often it had been opened, and the number of a write. So no
 /// position is used twice, whatever a power cut has taken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition(pub u64, pub u64);

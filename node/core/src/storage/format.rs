@@ -26,7 +26,7 @@ use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::KeyVote;
-use super::pieces::{self, Division, FLAG_PIECES, HEADER_BYTES, MAGIC};
+use super::pieces::{self, FLAG_PIECES, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
@@ -144,7 +144,7 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
 #[must_use]
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
     let Delta { base, outline } = delta;
-    let bytes = bytes_likely(&outline) + codec::clock_bytes(&base);
+    let bytes = estimated_size(&outline) + codec::clock_bytes(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
     is_worth.then(|| encode_with(key, &Record::of(outline), &base).bytes)
@@ -179,7 +179,7 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
     bytes
 }
 
-/// An encoded record, with the places of its values.
+/// An encoded record, with the offsets of its values.
 struct Encoded {
     bytes: Bytes,
     /// The offset of the first piece.
@@ -216,7 +216,7 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     let version_set = &record.version_set;
     let pieces = pieces_of(version_set);
-    let mut out = BytesMut::with_capacity(bytes_likely(version_set) + codec::clock_bytes(base));
+    let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::clock_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
     let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
@@ -272,7 +272,7 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
-fn bytes_likely(version_set: &VersionSet) -> usize {
+fn estimated_size(version_set: &VersionSet) -> usize {
     let listed = |length| length + if length < SIBLING_PIECE_BYTES { 0 } else { 16 };
     let values: usize = version_set
         .siblings()
@@ -292,8 +292,8 @@ fn bytes_likely(version_set: &VersionSet) -> usize {
     let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
-        ModeState::Strong { state, .. } => strong::bytes_likely(state),
-        ModeState::Counter(state) => counter::bytes_likely(state),
+        ModeState::Strong { state, .. } => strong::estimated_size(state),
+        ModeState::Counter(state) => counter::estimated_size(state),
     };
     HEADER_BYTES + codec::clock_bytes(version_set.clock()) + 2 + values + recent + mode
 }
@@ -439,7 +439,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     if version != RECORD_VERSION {
         return Err(CorruptRecord::UnknownVersion(version));
     }
-    let division = Division::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
+    let division = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
     let head = &bytes[..division.body.end];
     if u32::from_le_bytes(crc) != checksum(key, head) || !division.matches(bytes) {
         return Err(CorruptRecord::Checksum);

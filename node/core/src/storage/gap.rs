@@ -53,8 +53,8 @@ impl Gap {
         }
     }
 
-    /// Returns the write that deletes this note of lost records. Missing keys in its token range then
-    /// count as absent again, not as unreadable.
+    /// Returns the write that closes this gap. Missing keys in its token range then count as absent again,
+    /// not as unreadable.
     #[must_use]
     pub fn close(self) -> Write {
         Write::Delete {

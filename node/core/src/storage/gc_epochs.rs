@@ -10,7 +10,7 @@ use quorate_ring::{BadRing, RingEpoch};
 
 use crate::{
     model::gc_epoch::GcEpoch,
-    storage::fact::{BadFact, Format},
+    storage::metadata::{BadMetadata, Format},
 };
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the GC epochs.
@@ -103,7 +103,7 @@ impl GcEpochs {
         self.refused.contains_key(&slot)
     }
 
-    /// True if this node may adopt another node's GC epoch `gc_epoch`. It may if it has not
+    /// True if this node may adopt another node's GC epoch. It may if it has not
     /// left the ring, or if no tombstones were collected since it left.
     pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
         self.away == 0 || gc_epoch.collected_in().get() < self.away
@@ -158,8 +158,8 @@ impl GcEpochs {
     /// would not know which incoming records predate a tombstone collection.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
-            BadFact::Damaged => BadRing::Damaged,
-            BadFact::Newer(version) => BadRing::OtherFormat(version),
+            BadMetadata::Damaged => BadRing::Damaged,
+            BadMetadata::Newer(version) => BadRing::OtherFormat(version),
         })?;
         if body.len() != 8 * (1 + SLOTS) {
             return Err(BadRing::Damaged);

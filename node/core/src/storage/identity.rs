@@ -25,8 +25,8 @@ use quorate_wire::QuarantineReason;
 use crate::{
     model::versions::EPOCH_LEASE,
     storage::{
-        AMNESIA_KEY, Table, Write,
-        fact::{BadFact, Format},
+        DATA_LOSS_KEY, Table, Write,
+        metadata::{BadMetadata, Format},
         quarantine, trees,
     },
 };
@@ -149,7 +149,7 @@ pub fn start(
         // store's data-loss marker; the identity's `rebuilding` flag now records the loss.
         writes.push(Write::Delete {
             table: Table::Meta,
-            key: Bytes::from_static(AMNESIA_KEY),
+            key: Bytes::from_static(DATA_LOSS_KEY),
         });
     }
     Ok((identity, writes))
@@ -220,8 +220,8 @@ fn encode(identity: &Identity) -> Bytes {
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
-        BadFact::Damaged => IdentityError::Damaged,
-        BadFact::Newer(version) => IdentityError::NewerFormat(version),
+        BadMetadata::Damaged => IdentityError::Damaged,
+        BadMetadata::Newer(version) => IdentityError::NewerFormat(version),
     })?;
     let cluster = u128::from_le_bytes(take(&mut rest)?);
     let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));

@@ -21,8 +21,8 @@ use serde_json::value::RawValue;
 
 use super::{
     command::{Table, Write},
-    fact::Format,
     json,
+    metadata::Format,
 };
 use crate::model::key::RecordKey;
 

@@ -27,7 +27,7 @@ pub(super) const MAGIC: u8 = b'Q';
 /// The flag of a record that has pieces.
 pub(super) const FLAG_PIECES: u8 = 0x80;
 
-/// The place of a piece in its record.
+/// The byte range of a piece in its record.
 #[derive(Clone, Debug)]
 pub(super) struct Piece {
     pub(super) range: Range<usize>,
@@ -43,13 +43,13 @@ impl Piece {
 
 /// How the bytes of a record are divided.
 #[derive(Clone, Debug)]
-pub(super) struct Division {
-    /// The place of the body. The head ends with it.
+pub(super) struct RecordLayout {
+    /// The byte range of the body. The head ends with it.
     pub(super) body: Range<usize>,
     pub(super) pieces: SmallVec<[Piece; 2]>,
 }
 
-impl Division {
+impl RecordLayout {
     /// Reads the division from a record or its head, without checking the checksum.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
@@ -113,7 +113,7 @@ pub(super) fn append(out: &mut BytesMut, pieces: &[Bytes]) {
 
 /// True if a record has pieces.
 pub(crate) fn has_any(record: &[u8]) -> bool {
-    Division::of(record).is_some()
+    RecordLayout::of(record).is_some()
 }
 
 /// Returns the keys in [`Table::Pieces`] that a record lists. `key` is its key in [`Table::Objects`].
@@ -122,7 +122,7 @@ pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
 }
 
 fn listed(record: &[u8]) -> SmallVec<[Piece; 2]> {
-    Division::read(record).map_or_else(|_| SmallVec::new(), |division| division.pieces)
+    RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |division| division.pieces)
 }
 
 /// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
@@ -135,7 +135,7 @@ pub fn writes<'a>(
     earlier: impl Iterator<Item = &'a [u8]>,
 ) -> Vec<Write> {
     let earlier: SmallVec<[_; 2]> = earlier.map(listed).collect();
-    let division = new.and_then(|new| Division::of(new));
+    let division = new.and_then(|new| RecordLayout::of(new));
     let pieces = division
         .as_ref()
         .map_or(&[][..], |division| &division.pieces);
@@ -188,7 +188,8 @@ pub fn complete<E>(
     mut head: Bytes,
     get: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, E>,
 ) -> Result<Option<Bytes>, E> {
-    while let Some(division) = Division::of(&head).filter(|parts| parts.body.end == head.len()) {
+    while let Some(division) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len())
+    {
         let found = division
             .pieces
             .iter()

@@ -79,7 +79,7 @@ impl StoredRing {
         })
     }
 
-    /// Returns the stored GC epochs. The node refuses incoming records with a lower value.
+    /// Returns the stored GC epochs.
     pub(crate) fn gc_epochs(&self) -> GcEpochs {
         self.gc_epochs.clone()
     }

@@ -107,7 +107,7 @@ pub struct Bounds {
     pub reverse: bool,
     /// Lets an ascending scan of records pass over other buckets. It may still return some of their keys,
     /// without values, to show how far it has come.
-    pub only: Option<OneBucket>,
+    pub only: Option<BucketFilter>,
     /// True if a client waits for this scan, and it is short.
     pub is_urgent: bool,
     /// Lets the engine stop after about this many of its own markers for deleted keys. The last item may then
@@ -158,12 +158,12 @@ const fn stretch_of(token: u64) -> usize {
 #[derive(Debug, Default)]
 pub(crate) struct Occupancy {
     buckets: BTreeMap<BucketId, Arc<Stretches>>,
-    /// All records in the stretches below this one have been noted.
+    /// All records in the stretches below this one are in the map.
     known: usize,
 }
 
 impl Occupancy {
-    /// Records a record that is stored, or may be soon.
+    /// Adds a record that is stored, or may be soon.
     pub(crate) fn insert(&mut self, key: &RecordKey) {
         let stretch = stretch_of(key.token);
         let word = stretch / 64;
@@ -175,7 +175,7 @@ impl Occupancy {
         }
     }
 
-    /// Records that a scan has shown all records with tokens below `end` to [`note`](Self::note). `None`
+    /// Records that a scan has shown all records with tokens below `end` to [`insert`](Self::insert). `None`
     /// stands for the end of the token space.
     pub(crate) fn complete_below(&mut self, end: Option<u64>) {
         self.known = self.known.max(end.map_or(1 << STRETCH_BITS, stretch_of));
@@ -187,8 +187,8 @@ impl Occupancy {
     }
 
     /// Returns the filter for a scan of the records that a bucket has now.
-    pub(crate) fn only(&self, bucket: BucketId) -> OneBucket {
-        OneBucket {
+    pub(crate) fn only(&self, bucket: BucketId) -> BucketFilter {
+        BucketFilter {
             bucket,
             stretches: self.buckets.get(&bucket).cloned(),
             known: self.known,
@@ -198,13 +198,13 @@ impl Occupancy {
 
 /// The bucket whose records a scan is for, and where they may be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OneBucket {
+pub struct BucketFilter {
     bucket: BucketId,
     stretches: Option<Arc<Stretches>>,
     known: usize,
 }
 
-impl OneBucket {
+impl BucketFilter {
     /// Returns the filter for a bucket whose records may be anywhere.
     #[must_use]
     pub const fn anywhere(bucket: BucketId) -> Self {

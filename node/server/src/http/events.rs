@@ -105,10 +105,10 @@ async fn send_events(
     principal: &Principal,
     mut after: u64,
 ) -> Option<()> {
-    let mut news = host.recent_events.watch();
+    let mut changes = host.recent_events.watch();
     send(&mut sender, "retry: 1000\n\n".to_owned()).await?;
     loop {
-        news.mark_unchanged();
+        changes.mark_unchanged();
         for entry in host.recent_events.since(after) {
             after = entry.number;
             // A comment stands for a hidden event, so that the stream does not fall silent.
@@ -120,7 +120,7 @@ async fn send_events(
             send(&mut sender, text).await?;
         }
         sleep(PAUSE).await;
-        while timeout(KEEP_ALIVE_EVERY, news.changed()).await.is_err() {
+        while timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
             send(&mut sender, KEEP_ALIVE).await?;
         }
     }

@@ -223,10 +223,10 @@ mod tests {
         let late = recent_events.since(3);
         assert_eq!(late.first().unwrap().number, 4);
         assert_eq!(late.len(), KEPT - 1);
-        let mut news = recent_events.watch();
-        assert!(!news.has_changed().unwrap());
+        let mut changes = recent_events.watch();
+        assert!(!changes.has_changed().unwrap());
         record(&recent_events, &Event::Ready);
-        let newest = *news.borrow_and_update();
+        let newest = *changes.borrow_and_update();
         let next = recent_events.since(newest - 1);
         let json = &next[0].json;
         assert_eq!(

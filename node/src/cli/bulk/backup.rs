@@ -272,11 +272,11 @@ async fn copy(
     retry_for: Option<Duration>,
 ) -> Result<Manifest, Failure> {
     let tally = Arc::new(BulkTally::default());
-    let place = Arc::new(AtomicU64::new(0));
+    let position = Arc::new(AtomicU64::new(0));
     let count = manifest.chosen.len() as u64;
     let progress = ProgressTask::start(tally.clone(), "keys", {
-        let place = place.clone();
-        move || Some((place.load(Ordering::Relaxed), count << 32))
+        let position = position.clone();
+        move || Some((position.load(Ordering::Relaxed), count << 32))
     });
     let folder = Arc::new(folder);
     let earlier = Arc::new(earlier);
@@ -290,10 +290,10 @@ async fn copy(
             folder: folder.clone(),
             earlier: earlier.clone(),
             name,
-            place: (at as u64) << 32,
+            position: (at as u64) << 32,
             retry_for,
         };
-        match Box::pin(job.finish(client, manifest.clone(), &tally, &place)).await {
+        match Box::pin(job.finish(client, manifest.clone(), &tally, &position)).await {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
@@ -315,7 +315,7 @@ struct BucketCopy {
     earlier: Arc<Option<BackupChain>>,
     name: String,
     /// The position of the progress bar when the copy of this bucket begins. Each bucket takes 2^32 steps.
-    place: u64,
+    position: u64,
     retry_for: Option<Duration>,
 }
 
@@ -327,10 +327,14 @@ impl BucketCopy {
         client: &Client,
         mut manifest: Manifest,
         tally: &BulkTally,
-        place: &AtomicU64,
+        position: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         loop {
-            match self.clone().run(client, &mut manifest, tally, place).await {
+            match self
+                .clone()
+                .run(client, &mut manifest, tally, position)
+                .await
+            {
                 Err(failure) if failure.code == ErrorCode::UnknownBucket => {}
                 ended => return ended.map(|()| manifest),
             }
@@ -361,10 +365,10 @@ impl BucketCopy {
         client: &Client,
         manifest: &mut Manifest,
         tally: &BulkTally,
-        place: &AtomicU64,
+        position: &AtomicU64,
     ) -> Result<(), Failure> {
         let name = self.name.clone();
-        let begins = self.place;
+        let begins = self.position;
         let retry_for = self.retry_for;
         let mut changed = None;
         let bucket = match manifest.part(&name) {
@@ -412,7 +416,7 @@ impl BucketCopy {
                 }
                 if let Some((key, _)) = page.outlines.last() {
                     let token = Token::of(seed, &bucket.name, &key.key).get();
-                    place.store(begins + (token >> 32), Ordering::Relaxed);
+                    position.store(begins + (token >> 32), Ordering::Relaxed);
                 }
                 if sender.send(page).await.is_err() {
                     // The writing thread has failed. Its error is returned below.

@@ -77,7 +77,7 @@ impl ExportArgs {
         let bucket = client.admin().bucket(&self.bucket).await?;
         if bucket.sorted && self.format == ExportFormat::Tsv {
             return Err(Failure::usage(
-                "tsv has no place for sort keys; export this bucket as jsonl",
+                "tsv has no column for sort keys; export this bucket as jsonl",
             ));
         }
         let mut pages = Pages::new(
@@ -107,7 +107,7 @@ impl ExportArgs {
         }
         out.flush()?;
         still_exists(client, &bucket).await?;
-        Ok(losses.tell())
+        Ok(losses.print_summary())
     }
 
     fn print(
@@ -155,7 +155,7 @@ impl TsvLosses {
     }
 
     /// Reports the counts, and returns the exit code.
-    fn tell(&self) -> u8 {
+    fn print_summary(&self) -> u8 {
         if self.siblings != 0 {
             note(&format!(
                 "keys with siblings: {}, all printed; an import makes the last of them the value",

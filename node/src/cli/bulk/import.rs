@@ -259,7 +259,8 @@ impl ImportRun<'_> {
         };
         let mut source = LineSource::Values;
         if lines.has_records() {
-            (source, lines.bytes_max) = (LineSource::Export, RECORD_LINE_BYTES_MAX);
+            source = LineSource::Export;
+            lines.bytes_max = RECORD_LINE_BYTES_MAX;
         }
         let read = Arc::new(AtomicU64::new(0));
         let lines = lines.read(input, read.clone());

@@ -62,7 +62,8 @@ async fn show(tally: Arc<BulkTally>, unit: &str, part: impl Fn() -> Option<(u64,
         ticks.tick().await;
         let now = tally.done_count();
         if now != done {
-            (done, moved) = (now, Instant::now());
+            done = now;
+            moved = Instant::now();
         }
         let trouble = tally.trouble().filter(|_| moved.elapsed() >= STALLED);
         let text = counts(done, unit, began.elapsed(), trouble.as_deref());
@@ -104,7 +105,8 @@ pub(crate) async fn stuck_on_full_disks(
         sleep(Duration::from_secs(1)).await;
         // If no request has failed, the command is only waiting for its input.
         let Some(trouble) = tally.trouble().filter(|_| tally.done_count() == done) else {
-            (done, moved) = (tally.done_count(), Instant::now());
+            done = tally.done_count();
+            moved = Instant::now();
             continue;
         };
         if moved.elapsed() >= STUCK

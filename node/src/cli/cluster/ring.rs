@@ -135,7 +135,7 @@ impl Stage {
         if let Self::Remove { node, .. } = self
             && answer.forgotten
         {
-            // The node had no place in the ring, so the cluster forgot it at once, and nothing is staged.
+            // The node never entered the ring, so the cluster forgot it at once, and nothing is staged.
             let mut json = state_json(&answer);
             json["forgotten"] = json!(node);
             return out.answer(json, || vec![answer.note.clone()]);

@@ -55,7 +55,8 @@ impl NodeCompaction {
             self.goal.get_or_insert(status.wished);
         }
         self.bytes_before.get_or_insert(status.disk_bytes);
-        (self.status, self.heard) = (status, Instant::now());
+        self.status = status;
+        self.heard = Instant::now();
     }
 
     fn has_ended(&self) -> bool {

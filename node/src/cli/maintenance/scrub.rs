@@ -84,7 +84,7 @@ impl ScrubArgs {
         let until = Instant::now() + timeout.unwrap_or(WAIT_SCRUB);
         let mut rows = scrubs(client, true).await?;
         let mut goals = BTreeMap::new();
-        note_goals(&mut goals, &rows);
+        record_goals(&mut goals, &rows);
         if !self.wait {
             return out.answer(scrubs_json(&rows, &goals), || {
                 let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
@@ -121,14 +121,14 @@ impl ScrubArgs {
             let again = rows.iter().any(lost);
             rows = scrubs(client, again).await?;
             if again {
-                note_goals(&mut goals, &rows);
+                record_goals(&mut goals, &rows);
             }
         }
     }
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.
-fn note_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
+fn record_goals(goals: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
     for row in rows.iter().filter(|row| !row.silent) {
         let known = goals.get(&row.node).copied();
         // Keep waiting for the earlier scrub request, unless the node has restarted and reset its
@@ -179,10 +179,10 @@ mod tests {
     #[test]
     fn a_node_that_forgot_our_wish_gets_another_goal() {
         let mut goals = BTreeMap::new();
-        note_goals(&mut goals, &[row("n1", 5, 3), row("n2", 2, 1)]);
+        record_goals(&mut goals, &[row("n1", 5, 3), row("n2", 2, 1)]);
         assert_eq!(open(&[row("n1", 5, 5), row("n2", 2, 1)], &goals), ["n2"]);
         // n2 has restarted, so the scrub was requested again from both nodes.
-        note_goals(&mut goals, &[row("n1", 6, 5), row("n2", 1, 0)]);
+        record_goals(&mut goals, &[row("n1", 6, 5), row("n2", 1, 0)]);
         assert_eq!(open(&[row("n1", 6, 5), row("n2", 1, 0)], &goals), ["n2"]);
         assert!(open(&[row("n1", 6, 5), row("n2", 1, 1)], &goals).is_empty());
     }

@@ -143,7 +143,7 @@ impl Dev {
         if let Err(failure) = started.await {
             // Ignore errors while clearing up: the original failure matters more.
             let _ = node.end("KILL");
-            let _ = layout.take_back(&node);
+            let _ = layout.undo_add(&node);
             return Err(failure);
         }
         let name = &node.name;
@@ -216,7 +216,7 @@ impl Dev {
         if !DevDirectory::exists(&self.dir) {
             done.made = Some(DevDirectory::make(&self.dir, &self.shape)?);
         } else if self.fresh {
-            let shape = self.shape.or_as(&DevNode::all(&self.dir)?);
+            let shape = self.shape.with_defaults_from(&DevNode::all(&self.dir)?);
             stop_all(&self.dir)?;
             DevDirectory::of(&self.dir)?.remove()?;
             done.made = Some(DevDirectory::make(&self.dir, &shape)?);
@@ -358,12 +358,14 @@ impl Dev {
                 let text = text.trim_ascii();
                 match text.strip_prefix(b":") {
                     Some(b"quit") => return,
-                    Some(verb) => match obey(&self.dir, &String::from_utf8_lossy(verb)).await {
-                        Ok(answer) => note(&answer),
-                        Err(failure) => note(&format!("error: {failure}")),
-                    },
+                    Some(verb) => {
+                        match run_prompt_command(&self.dir, &String::from_utf8_lossy(verb)).await {
+                            Ok(answer) => note(&answer),
+                            Err(failure) => note(&format!("error: {failure}")),
+                        }
+                    }
                     None if matches!(text, b"exit" | b"quit") => return,
-                    None => shell.obey(text).await,
+                    None => shell.run_typed(text).await,
                 }
             }
             if !terminal {
@@ -420,7 +422,7 @@ fn stop_all(dir: &Path) -> Result<usize, Failure> {
 }
 
 /// Runs a command that only the dev prompt has, such as `:kill`, and returns its output.
-async fn obey(dir: &Path, text: &str) -> Result<String, Failure> {
+async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
     let (action, who) = text.split_once(' ').unwrap_or((text, ""));
     let words = who.split([' ', ',']).filter(|word| !word.is_empty());
     let numbers: Result<Vec<u16>, String> = words.map(node::number).collect();

@@ -155,7 +155,7 @@ impl InitArgs {
             failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
             failure
         })?;
-        self.tell(&founders, format)
+        self.print(&founders, format)
     }
 
     /// Checks the arguments and the directory, and returns the nodes.
@@ -279,7 +279,7 @@ impl InitArgs {
         )
     }
 
-    fn tell(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
+    fn print(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
         let ca = self.out.join("ca");
         let profile = self.out.join(PROFILE);
         if format == OutputFormat::Json {

@@ -88,7 +88,7 @@ pub(crate) struct IssuedFiles {
 }
 
 impl IssuedFiles {
-    pub(super) fn tell(&self, out: &Path, format: OutputFormat) -> Result<(), Failure> {
+    pub(super) fn print(&self, out: &Path, format: OutputFormat) -> Result<(), Failure> {
         let Self { files, expires } = self;
         let expires = rfc3339(expires * 1_000);
         match format {
@@ -416,7 +416,7 @@ pub(super) fn renew(
             "nodes and clients keep their copies of the old one until you renew their directories",
         );
         let files = vec!["ca.pem"];
-        return IssuedFiles { files, expires }.tell(ca, format);
+        return IssuedFiles { files, expires }.print(ca, format);
     }
     for dir in dirs {
         let held = authority.held(dir)?;
@@ -430,7 +430,7 @@ pub(super) fn renew(
             replace_file(&secret, authority.secret.as_bytes(), 0o600)?;
             files.push("cluster.key");
         }
-        IssuedFiles { files, expires }.tell(dir, format)?;
+        IssuedFiles { files, expires }.print(dir, format)?;
     }
     Ok(())
 }

@@ -170,7 +170,7 @@ impl Tls {
                 };
             }
         };
-        made.tell(&out, format)
+        made.print(&out, format)
     }
 }
 

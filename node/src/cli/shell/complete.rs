@@ -78,20 +78,20 @@ impl LineCompleter {
             }
             _ => {}
         }
-        let place = self.place(&before);
-        match place.option {
+        let parsed = self.parse_prefix(&before);
+        match parsed.option {
             Some(option) => found.extend(values(option)),
-            None if word.starts_with('-') => found.extend(options(place.command)),
+            None if word.starts_with('-') => found.extend(options(parsed.command)),
             None => {
-                let commands = place.command.get_subcommands();
+                let commands = parsed.command.get_subcommands();
                 // After a positional argument, there can be no subcommand.
-                let commands = commands.filter(|_| place.positionals == 0);
+                let commands = commands.filter(|_| parsed.positionals == 0);
                 found.extend(commands.map(|command| command.get_name().to_owned()));
-                let argument = place.command.get_positionals().nth(place.positionals);
+                let argument = parsed.command.get_positionals().nth(parsed.positionals);
                 found.extend(argument.into_iter().flat_map(values));
             }
         }
-        if let Some(argument) = place.awaits()
+        if let Some(argument) = parsed.awaits()
             && !word.starts_with('-')
         {
             found.extend(self.used(argument, earlier));
@@ -110,7 +110,7 @@ impl LineCompleter {
             let words: Vec<&str> = line.split_whitespace().collect();
             let words = words.strip_prefix(&["quorate"]).unwrap_or(&words);
             let said = words.iter().enumerate().filter(|(at, word)| {
-                let awaited = self.place(&words[..*at]).awaits().map(Arg::get_id);
+                let awaited = self.parse_prefix(&words[..*at]).awaits().map(Arg::get_id);
                 !word.starts_with('-') && awaited == Some(argument.get_id())
             });
             used.extend(said.map(|(_, word)| (*word).to_owned()));
@@ -118,28 +118,28 @@ impl LineCompleter {
         used
     }
 
-    fn place(&self, before: &[&str]) -> ParsedPrefix<'_> {
-        let mut place = ParsedPrefix {
+    fn parse_prefix(&self, before: &[&str]) -> ParsedPrefix<'_> {
+        let mut parsed = ParsedPrefix {
             command: &self.grammar,
             positionals: 0,
             option: None,
         };
         for word in before {
-            if place.option.take().is_some() {
+            if parsed.option.take().is_some() {
                 continue;
             }
             if let Some(name) = word.strip_prefix("--") {
-                let mut arguments = place.command.get_arguments();
+                let mut arguments = parsed.command.get_arguments();
                 let option = arguments.find(|argument| argument.get_long() == Some(name));
-                place.option = option.filter(|option| takes_value(option));
-            } else if let Some(inner) = place.command.find_subcommand(word) {
-                place.command = inner;
-                place.positionals = 0;
+                parsed.option = option.filter(|option| takes_value(option));
+            } else if let Some(inner) = parsed.command.find_subcommand(word) {
+                parsed.command = inner;
+                parsed.positionals = 0;
             } else if !word.starts_with('-') {
-                place.positionals += 1;
+                parsed.positionals += 1;
             }
         }
-        place
+        parsed
     }
 }
 

@@ -357,7 +357,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
 #[test]
 fn the_audit_understands_what_the_engine_writes() {
     let (dir, engine, _) = populated(true);
-    let skip = prefixed(Table::Meta as u8, AMNESIA_KEY);
+    let skip = prefixed(Table::Meta as u8, DATA_LOSS_KEY);
     let keys = Keys {
         sequence: &SEQUENCE_KEY,
         skip: &skip,
@@ -380,7 +380,7 @@ fn amnesia_ends_when_the_node_has_dealt_with_it() {
     assert!(check(dir.path(), &acknowledged, "half a journal").amnesia);
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
     assert!(opened.amnesia.is_some());
-    let key = Bytes::from_static(AMNESIA_KEY);
+    let key = Bytes::from_static(DATA_LOSS_KEY);
     engine
         .commit(
             &[Write::Delete {

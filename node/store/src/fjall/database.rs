@@ -8,7 +8,7 @@ use std::{
 };
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, compaction::Leveled};
-use quorate_core::storage::{AMNESIA_KEY, Table};
+use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
 use crate::journal::{self, Audit, Keys};
 
@@ -95,7 +95,7 @@ pub(super) fn open(
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
-    let skip = prefixed(Table::Meta as u8, AMNESIA_KEY);
+    let skip = prefixed(Table::Meta as u8, DATA_LOSS_KEY);
     let keys = Keys {
         sequence: &SEQUENCE_KEY,
         skip: &skip,

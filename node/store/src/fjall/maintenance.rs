@@ -101,7 +101,7 @@ struct Maintenance {
 impl Maintenance {
     fn run(mut self) {
         loop {
-            self.maintenance_queue.rest(TICK);
+            self.maintenance_queue.sleep(TICK);
             let state = self.maintenance_queue.state();
             let wished = state.wished;
             let is_awaited = state.is_awaited;
@@ -117,7 +117,7 @@ impl Maintenance {
             } else if is_wished {
                 self.compact(wished);
             } else if Instant::now() >= self.look_at
-                && let Err(error) = self.look()
+                && let Err(error) = self.check_dead_space()
             {
                 self.failed(error.as_ref());
             }
@@ -175,7 +175,7 @@ impl Maintenance {
     }
 
     /// Samples the SSTables, and compacts if they hold enough overwritten or deleted values.
-    fn look(&mut self) -> Result<(), Box<dyn Error>> {
+    fn check_dead_space(&mut self) -> Result<(), Box<dyn Error>> {
         let began = Instant::now();
         self.look_at = began + LOW_LOOK_PAUSE;
         let is_low = self.space().free_bytes()? < self.writer.lock().options.disk_low_bytes;

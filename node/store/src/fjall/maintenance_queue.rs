@@ -56,7 +56,7 @@ impl MaintenanceQueue {
     }
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.
-    pub(super) fn rest(&self, time: Duration) {
+    pub(super) fn sleep(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| !state.is_urgent();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }

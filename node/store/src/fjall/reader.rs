@@ -142,7 +142,7 @@ impl FjallReader {
                     })
             };
             engine::scan(bounds, range, |key, value| {
-                whole(keyspace, table, key, &value)
+                with_pieces(keyspace, table, key, &value)
             })
         })
     }
@@ -242,7 +242,7 @@ fn end_key(table: Table, end: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a scanned value, with its pieces if it is a record. `None` if the record has been deleted since.
-fn whole(
+fn with_pieces(
     keyspace: &Keyspace,
     table: Table,
     key: &[u8],

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace, Slice};
 use lsm_tree::{SeqNo, Table as File, table::filter::standard_bloom::Builder};
 use quorate_core::storage::{
-    AMNESIA_KEY, SEAL_KEY, Table, Write,
+    DATA_LOSS_KEY, SEAL_KEY, Table, Write,
     gap::{Gap, token_of},
     quarantine::QUARANTINE_PREFIX,
 };
@@ -164,7 +164,8 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
             Some(Some(Ok(entry)))
         }
         Err(Ok(())) => {
-            (is_lost, errors) = (true, errors + 1);
+            is_lost = true;
+            errors = errors + 1;
             (errors <= blocks).then_some(None)
         }
         Err(Err(error)) => {
@@ -234,7 +235,7 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             );
         } else {
             let reason = Bytes::from_static(b"a block with its own state is damaged");
-            batch.push(put(Table::Meta, AMNESIA_KEY, reason));
+            batch.push(put(Table::Meta, DATA_LOSS_KEY, reason));
         }
     }
     // Any gap invalidates the derived tables. The Merkle sums need none: they are whole in memory.

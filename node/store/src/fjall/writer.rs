@@ -282,13 +282,14 @@ impl Writer {
         batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
         batch.commit()?;
 
-        (self.sequence, self.journaled) = (sequence, sequence);
-        self.note(writes);
+        self.sequence = sequence;
+        self.journaled = sequence;
+        self.update_meta_copy(writes);
         Ok(())
     }
 
     /// Applies a commit to the copy of the `Meta` table, and counts its bytes.
-    fn note(&mut self, writes: &[Write]) {
+    fn update_meta_copy(&mut self, writes: &[Write]) {
         let mut has_gap = false;
         for write in writes.iter().filter(|write| write.table() != Table::Trees) {
             self.written_bytes += write.bytes() as u64;

@@ -121,10 +121,10 @@ impl Members {
 }
 
 impl World {
-    /// Returns an add, a put or a renewal of the member that is in use at `place`.
-    pub(super) fn some_add(&mut self, place: usize) -> (Action, Request) {
+    /// Returns an add, a put or a renewal of the member that is in use at `position`.
+    pub(super) fn some_add(&mut self, position: usize) -> (Action, Request) {
         let clients = &mut self.counters;
-        let member = clients.members.in_use[place];
+        let member = clients.members.in_use[position];
         let number = clients.members.all[member].added.len();
         // Renewals both lengthen and shorten a life.
         let end_ms = FAR_MS + (clients.rng.index(100) * WRITES_MAX + number) as u64;
@@ -152,13 +152,13 @@ impl World {
         (Action::Add(member, number), Request::Put(write))
     }
 
-    /// Returns a read of some member, mostly of the one that is in use at `place`.
-    pub(super) fn some_look(&mut self, place: usize) -> (Action, Request) {
+    /// Returns a read of some member, mostly of the one that is in use at `position`.
+    pub(super) fn some_look(&mut self, position: usize) -> (Action, Request) {
         let clients = &mut self.counters;
         let member = if clients.rng.chance(200_000) {
             clients.rng.index(clients.members.count())
         } else {
-            clients.members.in_use[place]
+            clients.members.in_use[position]
         };
         (Action::Look(member), self.count_read(false, member))
     }

@@ -9,7 +9,7 @@ use quorate_core::{
 };
 
 use crate::{
-    clients::history::{OpIndex, place},
+    clients::history::{OpIndex, index_of},
     oracle::{Broken, CheckResult, excuse_if, gc, gc::Collected},
     world::{Event, Payload, World},
 };
@@ -72,7 +72,7 @@ impl World {
         // A tombstone that lives shorter than a request takes operation ids with it that retries still need.
         // Record that for the oracles. Real nodes refuse such a configuration.
         if self.options.limits.tombstone_age < self.options.workload.timeout {
-            self.history.collected[place(number)] = self.now;
+            self.history.collected[index_of(number)] = self.now;
         }
         self.kept_dots.remove(&number);
         let dead = self.dead_clocks.entry(number).or_default();
@@ -99,7 +99,7 @@ impl World {
             let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
             clock.covers(dot) || (compacted.is_some_and(|clock| clock.covers(dot)) && !is_kept())
         };
-        let dots = self.history.dots[place(key)].iter();
+        let dots = self.history.dots[index_of(key)].iter();
         let dropped =
             dots.filter(|(dot, index)| self.history.op(**index).is_over(self.now) && covers(**dot));
         dropped.map(|(_, index)| *index).collect()
@@ -151,7 +151,7 @@ impl World {
                     Err(_) => continue,
                 },
             };
-            let name = &self.layout.record_keys[place(collected.key)];
+            let name = &self.layout.record_keys[index_of(collected.key)];
             for record in records(&message, name, gc_epoch) {
                 let record = format::decode_with_base(name, &record);
                 if let Ok((record, _)) = record {
@@ -187,14 +187,14 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
         Message::Relay(relay) => look(&relay.key, &relay.record, relay.gc_epoch),
         Message::Tree { body, .. } => match body {
             TreeMessage::Push { records } => {
-                for (place, record, gc_epoch) in records {
-                    look(place, record, *gc_epoch);
+                for (record_key, record, gc_epoch) in records {
+                    look(record_key, record, *gc_epoch);
                 }
             }
             TreeMessage::Pulled { records } => {
-                for (place, state, gc_epoch) in records {
+                for (record_key, state, gc_epoch) in records {
                     if let ReplicaState::Present(record) = state {
-                        look(place, record, *gc_epoch);
+                        look(record_key, record, *gc_epoch);
                     }
                 }
             }

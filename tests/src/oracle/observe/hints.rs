@@ -11,7 +11,7 @@ use quorate_core::{
 use quorate_ring::NodeId;
 
 use crate::{
-    clients::history::{OpIndex, place},
+    clients::history::{OpIndex, index_of},
     oracle::{Broken, excuse_if, hints},
     world::World,
 };
@@ -170,7 +170,7 @@ impl World {
     /// Returns whether a hint on a node's synced disk covers an operation.
     pub(crate) fn is_kept(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let key = &self.layout.record_keys[place(op.key)];
+        let key = &self.layout.record_keys[index_of(op.key)];
         self.hints_of(node, op.key).any(|bytes| {
             let record = format::decode(key, &bytes).ok();
             record.is_some_and(|record| {
@@ -182,7 +182,7 @@ impl World {
 
     /// Returns the hints of a key on a node's synced disk.
     pub fn hints_of(&self, node: usize, key: u32) -> impl Iterator<Item = Bytes> + '_ {
-        let key = &self.layout.record_keys[place(key)];
+        let key = &self.layout.record_keys[index_of(key)];
         let disk = &self.processes[node].disk;
         self.processes
             .iter()

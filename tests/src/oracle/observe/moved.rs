@@ -6,7 +6,7 @@ use quorate_core::model::versions::Clock;
 use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
-    clients::history::{OpIndex, OpStatus, place},
+    clients::history::{OpIndex, OpStatus, index_of},
     oracle::{CheckResult, durability::SITE_LOST, excuse_if, moved},
     world::World,
 };
@@ -39,7 +39,7 @@ impl World {
         for (number, op) in (0_u32..).zip(&self.history.ops) {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < began);
             let index = OpIndex(number);
-            let (before, after) = &owners[place(op.key)];
+            let (before, after) = &owners[index_of(op.key)];
             // Skip writes whose quorum counted hints: they may reach an old replica only after the new one
             // has copied its data.
             if !early || op.lent {

@@ -7,7 +7,7 @@ use super::{COUNT_BITS, Catalogue};
 use crate::model::versions::mode;
 
 impl Catalogue {
-    /// Makes the cluster's incarnation of a random number, unless it has one.
+    /// Sets the random number that tells this cluster from all others, unless it is set already.
     pub fn ensure_incarnation(&mut self, random: u64) {
         // The counters of ids begin here, and keep at least half of their range.
         self.incarnation

@@ -50,7 +50,7 @@ fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
     let mut told = Vec::new();
     while let Some(output) = out.poll_output() {
         match output {
-            Output::Meet(member) => met.push(member),
+            Output::Connect(member) => met.push(member),
             Output::Send {
                 message: Message::Members { members, .. },
                 ..
@@ -65,9 +65,9 @@ fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
 fn a_member_is_met_where_it_was_last_heard_to_be() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.take_members(out, &record(&moved(2), 2));
+    cluster.merge_members(out, &record(&moved(2), 2));
     assert_eq!(effects(out).0, [moved(2)]);
-    cluster.take_members(out, &record(&member(2), 1));
+    cluster.merge_members(out, &record(&member(2), 1));
     assert_eq!(effects(out).0, [], "that is where it was before");
     assert_eq!(cluster.routing_ring().member(node(2)), Some(&moved(2)));
 }
@@ -77,7 +77,7 @@ fn a_node_knows_best_where_it_is() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
     cluster.set_own_address(out, member(1));
-    cluster.take_members(out, &record(&moved(1), 7));
+    cluster.merge_members(out, &record(&moved(1), 7));
     let (_, told) = effects(out);
     assert_eq!(told.len(), 2, "both others are told");
     assert_eq!(told[0][0].address, member(1).address);
@@ -115,7 +115,7 @@ fn a_forgotten_node_returns_only_by_itself() {
     let Shared { cluster, out, .. } = &mut shared;
     cluster.welcome(out, &member(9)).unwrap();
     cluster.forget(out, "n9").unwrap();
-    cluster.take_members(out, &record(&member(9), 1));
+    cluster.merge_members(out, &record(&member(9), 1));
     assert!(!cluster.knows(node(9)), "n2 has not heard that it is gone");
     cluster.welcome(out, &member(9)).unwrap();
     assert!(cluster.knows(node(9)));
@@ -140,7 +140,7 @@ fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
     cluster.welcome(out, &member(9)).unwrap();
     hear(cluster, 8);
     cluster.now.mono = cluster.now.mono + cluster.limits.forget_after;
-    cluster.forget_the_lost(out);
+    cluster.expire_pending_members(out);
     assert!(cluster.knows(node(8)) && !cluster.knows(node(9)));
 }
 
@@ -154,7 +154,7 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
         cluster.adopt(&Arc::new(left));
         let next = moving(&cluster.config, &[1, 2]);
         let before = cluster.adopt(&Arc::new(next));
-        cluster.keep_those_who_left(out, &before);
+        cluster.retain_departed_members(out, &before);
         assert_eq!(cluster.knows(node(3)), !dead);
     }
 }
@@ -167,7 +167,7 @@ fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
     cluster.forget(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
         let before = cluster.adopt(&Arc::new(settled(&cluster.config, members)));
-        cluster.keep_those_who_left(out, &before);
+        cluster.retain_departed_members(out, &before);
     }
     assert!(cluster.knows(node(4)), "it may still hold hints");
 }
@@ -180,8 +180,8 @@ fn a_pending_member_that_gets_a_place_keeps_its_address() {
     // The new ring still lists `n4` at its old address.
     let next = moving(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt(&Arc::new(next));
-    cluster.keep_those_who_left(out, &before);
+    cluster.retain_departed_members(out, &before);
     assert!(cluster.pending_members.is_empty());
     let placed = cluster.config.member(node(4)).expect("it joins");
-    assert_eq!(cluster.located(placed), moved(4));
+    assert_eq!(cluster.with_current_address(placed), moved(4));
 }

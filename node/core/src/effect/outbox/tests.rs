@@ -77,12 +77,12 @@ fn a_completion_belongs_to_the_part_that_asked() {
     };
     let ticket = command.ticket();
     assert!(out.is_writing(|then| matches!(then, Continuation::Stamps)));
-    assert!(out.was_written(Ticket(ticket.0 + 1)).is_none());
+    assert!(out.take_continuation(Ticket(ticket.0 + 1)).is_none());
     assert!(matches!(
-        out.was_written(ticket),
+        out.take_continuation(ticket),
         Some(Continuation::Stamps)
     ));
-    assert!(out.was_written(ticket).is_none(), "it ends once");
+    assert!(out.take_continuation(ticket).is_none(), "it ends once");
 }
 
 #[test]

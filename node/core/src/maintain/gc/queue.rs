@@ -101,7 +101,7 @@ impl Queue {
     }
 
     /// Queues the candidates of an abandoned GC round again.
-    pub(crate) fn give_back(&mut self, slot: u8, candidates: Vec<Candidate>) {
+    pub(crate) fn requeue(&mut self, slot: u8, candidates: Vec<Candidate>) {
         let keys = self.waiting.entry(slot).or_default();
         for candidate in candidates {
             let entry = (candidate.digest, candidate.goal);
@@ -150,8 +150,8 @@ mod tests {
     fn slots_take_turns_and_rounds_are_bounded() {
         let mut queue = Queue::default();
         let many = (0..100).map(|key| candidate(3, key)).collect();
-        queue.give_back(3, many);
-        queue.give_back(255, vec![candidate(255, 0)]);
+        queue.requeue(3, many);
+        queue.requeue(255, vec![candidate(255, 0)]);
         assert_eq!(queue.waiting(), 101);
         let (slot, taken) = queue.take(0, 64).unwrap();
         assert_eq!((slot, taken.len()), (3, 64));

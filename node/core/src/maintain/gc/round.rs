@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// Pause between two checks for keys that are due for GC.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a node has blocked a GC round, for example by being down.
-const BLOCKED: Duration = Duration::from_secs(5);
+const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
 const UNCLEAN: &str = "has left the ring, and not said that it has delivered everything";
 /// The shortest pause before a request is sent again.
 const RESEND_MIN: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ const RESEND_MIN: Duration = Duration::from_millis(250);
 enum GcStep {
     Vote,
     Fence,
-    /// The second vote, only on folds.
+    /// The second vote. Only counters need it, before their old shards are summed up.
     VoteAgain,
     Commit,
 }
@@ -85,7 +85,7 @@ impl TombstoneGc {
             candidates: Queue::default(),
             round: None,
             last: u8::MAX,
-            next: now + IDLE,
+            next: now + IDLE_INTERVAL,
             blocked: None,
         }
     }
@@ -121,7 +121,7 @@ impl TombstoneGc {
     }
 
     fn begin(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
-        self.next = cx.now.mono + IDLE;
+        self.next = cx.now.mono + IDLE_INTERVAL;
         let members: Vec<NodeId> = cx
             .cluster
             .ring
@@ -136,13 +136,13 @@ impl TombstoneGc {
             **node == cx.cluster.me || cx.cluster.gossip.state(**node) == Some(State::Up)
         };
         if let Some(down) = members.iter().find(|node| !up(node)) {
-            self.next = cx.now.mono + BLOCKED;
+            self.next = cx.now.mono + BLOCKED_BACKOFF;
             return self.is_blocked(cx, *down, "is not up");
         }
         // A node outside the ring still has records to hand over, perhaps acknowledged writes.
         // After a GC round the owners would refuse these records as outdated, so wait.
         if let Some(node) = unclean {
-            self.next = cx.now.mono + BLOCKED;
+            self.next = cx.now.mono + BLOCKED_BACKOFF;
             return self.is_blocked(cx, node, UNCLEAN);
         }
         let Some((slot, candidates)) = self
@@ -291,13 +291,13 @@ impl TombstoneGc {
 
     fn abandon(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
         self.is_blocked(cx, node, why);
-        let pause = cx.jitter(BLOCKED);
-        self.next = cx.now.mono + BLOCKED / 2 + pause;
+        let pause = cx.jitter(BLOCKED_BACKOFF);
+        self.next = cx.now.mono + BLOCKED_BACKOFF / 2 + pause;
         if let Some(round) = self.round.take()
             && !matches!(round.step, GcStep::Commit)
         {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
-            self.candidates.give_back(round.slot, candidates.collect());
+            self.candidates.requeue(round.slot, candidates.collect());
         }
     }
 }
@@ -333,7 +333,7 @@ impl GcRound {
         }
         let slowest = self.calls.asked().map(|node| cx.rpc_timeout(node)).max();
         // A member reads or writes many records before it answers.
-        let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE) * 4);
+        let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
         self.calls.set_timer(cx, Resend::new(pause));
         self.deadline = cx.now.mono + pause * 10;
     }

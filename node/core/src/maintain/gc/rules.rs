@@ -14,14 +14,14 @@ pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
 }
 
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
-fn old_ms(cx: &Cx<'_>) -> Option<u64> {
+fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
     cx.guessed_time_ms().checked_sub(age)
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
 pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
-    Some(touched_at_ms) <= old_ms(cx)
+    Some(touched_at_ms) <= cutoff_ms(cx)
 }
 
 /// Returns the digest and the goal that this node should propose for a key now, if any. Only a key's first
@@ -40,9 +40,9 @@ pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Go
         Compaction::Fold(counter) => {
             let directory = |owner: &_| cx.cluster.config.directory(*owner);
             let directories: Vec<_> = owners.iter().filter_map(directory).collect();
-            // The time of a fold never falls, so a wrong clock must not set it.
+            // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
-            let base = counter.propose(&directories, old_ms(cx)?)?;
+            let base = counter.propose(&directories, cutoff_ms(cx)?)?;
             Some((counter.part(&base)?, Goal::Fold(Box::new(base))))
         }
         Compaction::PruneClock => {

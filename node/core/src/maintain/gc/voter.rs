@@ -38,7 +38,7 @@ enum VoterWork {
         /// The highest Paxos round or version among the strongly consistent keys to collect. The new GC epoch
         /// must not be lower, because a deleted key's rounds and versions restart from it.
         floor: u64,
-        /// True for the second vote on folds.
+        /// True for the second vote, which only counters need.
         again: bool,
     },
     Commit {
@@ -52,7 +52,7 @@ struct Task {
     from: NodeId,
     rpc: RpcId,
     open: usize,
-    making: VoterWork,
+    work: VoterWork,
 }
 
 /// Prepares this member's answers to the vote and commit requests of tombstone GC.
@@ -109,14 +109,14 @@ impl GcVoter {
                     };
                     return send(cx, from, id, body);
                 }
-                let making = VoterWork::Vote {
+                let work = VoterWork::Vote {
                     slot,
                     asked: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
                     floor: 0,
                     again,
                 };
-                self.start(cx, from, id, making, candidates);
+                self.start(cx, from, id, work, candidates);
             }
             GcMessage::Commit {
                 slot,
@@ -131,8 +131,8 @@ impl GcVoter {
                     return send(cx, from, id, body);
                 }
                 let done = 0;
-                let making = VoterWork::Commit { gc_epoch, done };
-                self.start(cx, from, id, making, candidates);
+                let work = VoterWork::Commit { gc_epoch, done };
+                self.start(cx, from, id, work, candidates);
             }
             GcMessage::Voted { .. }
             | GcMessage::Fence { .. }
@@ -147,19 +147,19 @@ impl GcVoter {
         cx: &mut Cx<'_>,
         from: NodeId,
         rpc: RpcId,
-        making: VoterWork,
+        work: VoterWork,
         mut candidates: Vec<Candidate>,
     ) {
         candidates.truncate(ROUND_KEYS_MAX);
         self.next += 1;
         let task = self.next;
-        let commits = matches!(making, VoterWork::Commit { .. });
-        let is_first = matches!(making, VoterWork::Vote { again: false, .. });
+        let commits = matches!(work, VoterWork::Commit { .. });
+        let is_first = matches!(work, VoterWork::Vote { again: false, .. });
         let open = Task {
             from,
             rpc,
             open: candidates.len(),
-            making,
+            work,
         };
         self.tasks.insert(task, open);
         for candidate in candidates {
@@ -187,7 +187,7 @@ impl GcVoter {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
-        match (&mut open.making, done) {
+        match (&mut open.work, done) {
             // The key counts as done only later, when `Done::Stored` reports that the change is on disk.
             (VoterWork::Commit { gc_epoch, .. }, Done::GcRequest(before)) => {
                 let version_set = &before.record.version_set;
@@ -231,7 +231,7 @@ impl GcVoter {
         let Some(task) = self.tasks.remove(&task) else {
             return;
         };
-        let body = match task.making {
+        let body = match task.work {
             VoterWork::Vote {
                 slot,
                 asked,

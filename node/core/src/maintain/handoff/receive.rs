@@ -27,7 +27,7 @@ pub(crate) fn merge(cx: &mut Cx<'_>, holder: NodeId, id: RpcId, handoff: Handoff
             cx.out.event(Event::DamagedMessage { from: holder });
             "the record arrived damaged"
         }
-        Ok(_) if !cx.cluster.belongs_here(&key) => "this node does not own the key",
+        Ok(_) if !cx.cluster.is_owned_here(&key) => "this node does not own the key",
         Ok(decoded) => {
             let job = Job::MergeSynced(Merge::of(decoded, record, gc_epoch));
             return cx.submit_for(Caller::Holder(holder, id), &key, job);

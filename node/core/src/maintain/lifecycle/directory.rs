@@ -47,13 +47,13 @@ impl Directory {
     }
 
     /// The uuid of the data directory that a member last announced.
-    pub(crate) fn last_of(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn last_uuid_of(&self, node: NodeId) -> Option<NodeUuid> {
         self.registration.incarnation_table.last(node)
     }
 
     /// Returns the uuid of a member's data directory, if the member has never announced another
     /// one.
-    pub(crate) fn only_of(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn only_uuid_of(&self, node: NodeId) -> Option<NodeUuid> {
         self.registration.incarnation_table.only(node)
     }
 
@@ -83,7 +83,7 @@ impl Directory {
 
 /// How often a running node announces its data directory to one random member. Also how often a directory
 /// that is written to gets a new checkpoint (incarnation), by which members detect rollbacks.
-pub(crate) const INCARNATION: Duration = Duration::from_secs(2);
+pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The progress of the startup check in which other members confirm (register) that this node's
 /// data directory is no copy or rollback.
@@ -142,7 +142,7 @@ impl Registration {
             left: None,
             began: now,
             next: now,
-            incarnation_due: now + INCARNATION,
+            incarnation_due: now + ANNOUNCE_INTERVAL,
             written: 0,
             told: 0,
         }
@@ -163,7 +163,7 @@ impl Registration {
 
     /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one
     /// that checks a data directory includes a member that knows its last registered state.
-    pub(crate) const fn most_of(others: usize) -> usize {
+    pub(crate) const fn majority_of(others: usize) -> usize {
         others / 2 + 1
     }
 }

@@ -9,7 +9,7 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::QuarantineReason;
 
 use crate::{
-    cluster::takes_part,
+    cluster::is_ring_member,
     effect::outbox::{Continuation, GcEpochRaise},
     maintain::lifecycle::directory::Directory,
     model::gc_epoch::GcEpoch,
@@ -120,7 +120,7 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
             .old
             .as_ref()
             .is_some_and(|old| old.member(me).is_none());
-    let leaves = takes_part(before, me) && (missed || !takes_part(after, me));
+    let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
     leaves.then(|| {
         cx.replica.gc_epochs.leave(since);
@@ -135,14 +135,14 @@ pub(crate) fn clear_away(cx: &mut Cx<'_>) {
     let left = gc_epochs.left_at();
     gc_epochs.clear_away();
     let write = Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
-    cx.out.persist(vec![write], Continuation::CameBack(left));
+    cx.out.persist(vec![write], Continuation::AwayCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was
 /// too full for [`clear_away`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
 pub(crate) fn restore_away(cx: &mut Cx<'_>, left: RingEpoch) {
-    if !takes_part(&cx.cluster.config, cx.cluster.me) {
+    if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
         cx.replica.gc_epochs.leave(left);
     }
 }

@@ -48,7 +48,7 @@ use crate::{
 const BATCH_ITEMS: usize = 256;
 const BATCH_BYTES: usize = 512 << 10;
 /// How long to wait before retrying a quarantine write that failed because the disk was full.
-const NO_ROOM: Duration = Duration::from_secs(1);
+const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Directory {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
@@ -165,7 +165,7 @@ impl Directory {
         };
         let table = unread.table;
         let hints = (table == Table::Objects).then(|| Unread::all(Table::Hints));
-        let then = rest_after(unread, &page, more).or(hints);
+        let then = remaining_after(unread, &page, more).or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page.unwrap_or_default() {
             writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
@@ -223,7 +223,7 @@ impl Directory {
             if matches!(step, QuarantineStep::Writing(_)) {
                 *step = QuarantineStep::Due(Unread::all(Table::Objects));
             }
-            self.quarantine.next = cx.now.mono + NO_ROOM;
+            self.quarantine.next = cx.now.mono + DISK_FULL_BACKOFF;
         }
     }
 
@@ -289,7 +289,7 @@ fn quarantine_writes(
 }
 
 /// Returns what is left of a table after a page; `None` if nothing is.
-fn rest_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
+fn remaining_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
     let table = unread.table;
     let start = unread.start.clone();
     let last = page

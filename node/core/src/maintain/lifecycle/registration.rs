@@ -24,7 +24,7 @@ use rand::RngExt as _;
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::directory::{Directory, INCARNATION, Registration},
+    maintain::lifecycle::directory::{ANNOUNCE_INTERVAL, Directory, Registration},
     message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
     runtime::context::Cx,
     storage::{
@@ -41,13 +41,13 @@ use crate::{
 };
 
 /// How often the process announces itself to members that have not answered.
-const AGAIN: Duration = Duration::from_millis(150);
+const RESEND_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
 const KNOWN_MAX: usize = 64;
 
 impl Directory {
     /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
-    pub(crate) fn recall(&mut self, incarnation_table: &[u8]) {
+    pub(crate) fn load_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 
@@ -58,7 +58,7 @@ impl Directory {
         if now < self.registration.next {
             return false;
         }
-        self.registration.next = now + AGAIN;
+        self.registration.next = now + RESEND_INTERVAL;
         if let Some(identity) = self.registration.unstored.take() {
             self.rename(cx, identity);
         }
@@ -71,7 +71,7 @@ impl Directory {
         let settled =
             self.registration.accepted && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
-            self.registration.next = now + INCARNATION;
+            self.registration.next = now + ANNOUNCE_INTERVAL;
             if !others.is_empty() {
                 let one = cx.rng.random_range(0..others.len());
                 self.announce(cx, others[one]);
@@ -96,7 +96,7 @@ impl Directory {
 
     /// Brings the next registration timeout forward.
     pub(crate) fn register_soon(&mut self, cx: &Cx<'_>) {
-        let soon = cx.now.mono + AGAIN;
+        let soon = cx.now.mono + RESEND_INTERVAL;
         self.registration.next = self.registration.next.min(soon);
     }
 
@@ -109,7 +109,7 @@ impl Directory {
         if now < registration.incarnation_due || !registration.may_serve() {
             return;
         }
-        registration.incarnation_due = now + INCARNATION;
+        registration.incarnation_due = now + ANNOUNCE_INTERVAL;
         if registration.written != written {
             registration.written = written;
             let mark = cx.rng.random();
@@ -164,7 +164,7 @@ impl Directory {
 
     /// Checks that a peer's announced data directory is no copy or rollback, and accepts or refuses
     /// it. Answers once the announcement is on disk.
-    pub(crate) fn announced(
+    pub(crate) fn handle_announcement(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -173,16 +173,16 @@ impl Directory {
         heard: &[KnownIncarnation],
     ) {
         let incarnation_table = &mut self.registration.incarnation_table;
-        let (opinion, mut news) = incarnation_table.hear(from, who);
+        let (opinion, mut has_changed) = incarnation_table.check_announcement(from, who);
         if let Some(left) = left {
-            news |= incarnation_table.mark_cloned(from, left);
+            has_changed |= incarnation_table.mark_cloned(from, left);
         }
         let mut own = false;
         for known in heard.iter().take(KNOWN_MAX) {
             if known.node == cx.cluster.me {
-                own |= self.lost(known);
+                own |= self.is_rolled_back(known);
             } else if cx.cluster.knows(known.node) {
-                news |= self.registration.incarnation_table.take(known);
+                has_changed |= self.registration.incarnation_table.take(known);
             }
         }
         let (number, mark) = who.incarnations.newest();
@@ -195,7 +195,7 @@ impl Directory {
             counts: cx.replica.counts(),
         });
         let (version, durable) = &mut self.registration.versions;
-        *version += u64::from(news);
+        *version += u64::from(has_changed);
         if durable < version {
             let version = *version;
             self.registration
@@ -211,7 +211,7 @@ impl Directory {
             cx.out.send(from, Class::Control, answer);
         }
         if own {
-            self.refused(
+            self.handle_refusal(
                 cx,
                 "another member knows of a later life of this data directory",
             );
@@ -234,7 +234,7 @@ impl Directory {
 
     /// True if another member knows a checkpoint (incarnation) of this node's data directory that
     /// the directory does not remember: the directory was rolled back or copied.
-    fn lost(&self, known: &KnownIncarnation) -> bool {
+    fn is_rolled_back(&self, known: &KnownIncarnation) -> bool {
         let durable = &self.registration.durable;
         known.uuid == durable.uuid
             && (known.cloned
@@ -263,7 +263,8 @@ impl Directory {
         match durable.incarnations.include(number, mark) {
             // The answer is about another process with the same uuid.
             Some(false) if durable.incarnations.newest().0 <= number => {
-                return self.refused(cx, "another process uses a copy of this data directory");
+                return self
+                    .handle_refusal(cx, "another process uses a copy of this data directory");
             }
             Some(false) | None => return,
             Some(true) => {}
@@ -277,7 +278,7 @@ impl Directory {
             // state of our data directory. Ignore it.
             DirectoryVerdict::Refused if (number, mark) != durable.incarnations.newest() => return,
             DirectoryVerdict::Refused => {
-                return self.refused(
+                return self.handle_refusal(
                     cx,
                     "another member knows of a later life of this data directory",
                 );
@@ -328,7 +329,7 @@ impl Directory {
             .cluster
             .is_majority_of_site(|node| node == cx.cluster.me || known(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let mints = others.is_empty() || Registration::most_of(others.len()) <= heard;
+        let mints = others.is_empty() || Registration::majority_of(others.len()) <= heard;
         let registration = &mut self.registration;
         if !registration.renaming {
             registration.accepted |= accepts;
@@ -381,7 +382,7 @@ impl Directory {
     }
 
     /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
-    fn refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+    fn handle_refusal(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         if self.registration.renaming {
             return;
         }
@@ -396,7 +397,8 @@ impl Directory {
         cx.replica.mint_under_temporary_uuid(NodeUuid::new(apart));
         let registration = &mut self.registration;
         registration.renaming = true;
-        (registration.accepted, registration.accepted_in_site) = (false, false);
+        registration.accepted = false;
+        registration.accepted_in_site = false;
         registration.mints = false;
         registration.heard.clear();
         registration.left = Some(before.uuid);

@@ -1,7 +1,7 @@
 //! Answers operators' requests about access.
 //!
-//! A change takes the way of a change of buckets (`buckets`, `define`). A list asks all nodes for the
-//! credentials that they serve.
+//! A change of access is agreed on like a change of the buckets (`buckets`, `define`). A list asks all nodes
+//! for the credentials that they serve.
 
 use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, Timed};
 

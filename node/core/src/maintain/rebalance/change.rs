@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Maximum number of messages that wait until this node has their sender's newer configuration.
-pub(super) const STASH_MAX: usize = 4_096;
+pub(super) const POSTPONED_MAX: usize = 4_096;
 
 /// Everything that a node keeps about changes of the configuration.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct RingChange {
     pub(super) reports: BTreeMap<NodeId, Progress>,
     /// Nodes outside the ring that have reported that they hold no records or hints.
     pub(super) empty_outside: BTreeSet<NodeId>,
-    pub(super) stash: VecDeque<(NodeId, Message)>,
+    pub(super) postponed: VecDeque<(NodeId, Message)>,
     /// Peers' writes that were in progress here when this node adopted a new configuration. They must not be
     /// acknowledged if their key has moved. The value is the number of copies of the request received.
     pub(super) fenced: BTreeMap<(NodeId, RpcId), u32>,
@@ -105,7 +105,7 @@ impl RingChange {
             staged,
             reports: BTreeMap::new(),
             empty_outside: BTreeSet::new(),
-            stash: VecDeque::new(),
+            postponed: VecDeque::new(),
             fenced: BTreeMap::new(),
             refused: Vec::new(),
             transfers: TransferQueue::resume(config, me, identity.uuid, stored.pulled.as_deref()),
@@ -155,8 +155,8 @@ impl RingChange {
     }
 
     /// Returns the number of messages that wait for a newer configuration, and the limit on that number.
-    pub(crate) fn stashed(&self) -> (usize, usize) {
-        (self.stash.len(), STASH_MAX)
+    pub(crate) fn postponed_load(&self) -> (usize, usize) {
+        (self.postponed.len(), POSTPONED_MAX)
     }
 }
 
@@ -174,7 +174,7 @@ pub(super) struct Proposing {
 
 impl Proposing {
     /// Returns true if no client waits for this proposal.
-    pub(super) const fn is_alone(&self) -> bool {
+    pub(super) const fn is_background(&self) -> bool {
         self.origin.is_none()
     }
 }

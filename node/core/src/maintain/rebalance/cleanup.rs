@@ -191,12 +191,12 @@ impl Cleanup {
 
 /// True if the key has other owners. The scrub removes the records of dropped buckets.
 fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
-    cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.belongs_here(key)
+    cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.is_owned_here(key)
 }
 
 /// True if a write from before the ring change may still store another owner's record behind the scan.
 fn may_store_unowned(cx: &Cx<'_>, operations: &mut Operations) -> bool {
-    let is_foreign = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
+    let is_foreign = |copy: &Location| !copy.is_hint() && !cx.cluster.is_owned_here(&copy.key);
     put::may_store_unowned(operations, cx.cluster.me)
         || cx.replica.active_locations().any(is_foreign)
 }

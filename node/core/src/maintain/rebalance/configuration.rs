@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 
 use crate::{
-    cluster::takes_part,
+    cluster::is_ring_member,
     effect::{
         event::{Event, Mark},
         outbox::Continuation,
@@ -23,7 +23,7 @@ use crate::{
     maintain::{
         lifecycle::{directory::Directory, gc_epochs::leaving},
         rebalance::{
-            change::{RingChange, STASH_MAX},
+            change::{POSTPONED_MAX, RingChange},
             paxos::Acceptor,
         },
     },
@@ -65,13 +65,15 @@ impl RingChange {
                 ballot,
                 vote,
             } => self.voted(cx, directory, from, epoch, ballot, vote),
-            RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
+            RingMessage::ClusterConfig(bytes) => Self::learn_encoded(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
             // No check is needed: `admits` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
-            RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
-            RingMessage::Staged(bytes) => self.take_staged(cx, from, id, &bytes),
+            RingMessage::Beat(progress) => {
+                self.handle_progress(cx, operations, directory, from, progress)
+            }
+            RingMessage::Staged(bytes) => self.merge_staged(cx, from, id, &bytes),
             RingMessage::StagedIs(_) | RingMessage::Confirmed => {
                 operations.reply(cx, from, id, Message::Ring { id, message });
             }
@@ -170,7 +172,7 @@ impl RingChange {
             }
         );
         let good =
-            fence.admits(config, epoch) && (!is_fallback || takes_part(config, cx.cluster.me));
+            fence.admits(config, epoch) && (!is_fallback || is_ring_member(config, cx.cluster.me));
         if !good {
             cx.refuse_stale(from, id);
         }
@@ -179,11 +181,11 @@ impl RingChange {
 
     /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
     fn postpone(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
-        if self.stash.len().is_multiple_of(64) {
+        if self.postponed.len().is_multiple_of(64) {
             cx.send_ring(from, RpcId(0), RingMessage::Want);
         }
-        if self.stash.len() < STASH_MAX {
-            self.stash.push_back((from, message.clone()));
+        if self.postponed.len() < POSTPONED_MAX {
+            self.postponed.push_back((from, message.clone()));
         }
     }
 
@@ -204,7 +206,7 @@ impl RingChange {
         let theirs = config.epoch;
         let ours = cx.cluster.config.epoch;
         if ours < theirs {
-            if self.refused.len() < STASH_MAX {
+            if self.refused.len() < POSTPONED_MAX {
                 self.refused.push((from, id));
             }
             Self::learn(cx, directory, Arc::new(config));
@@ -216,7 +218,7 @@ impl RingChange {
         ask_again(cx, operations, from, id);
     }
 
-    pub(crate) fn learn_bytes(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+    pub(crate) fn learn_encoded(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
         if let Ok(config) = ClusterConfig::from_bytes(bytes) {
             Self::learn(cx, directory, Arc::new(config));
         }
@@ -274,7 +276,7 @@ impl RingChange {
         let has_missed_a_change =
             before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
         self.empty_outside
-            .retain(|node| !has_missed_a_change && !takes_part(&config, *node));
+            .retain(|node| !has_missed_a_change && !is_ring_member(&config, *node));
         self.ready_since = None;
         self.accepted_since = None;
         self.acceptor = Some(Acceptor::new(config.epoch.get() + 1));
@@ -309,8 +311,8 @@ impl RingChange {
     }
 
     /// Takes the peers' messages that were postponed until a newer configuration is in force.
-    pub(crate) fn take_stash(&mut self) -> VecDeque<(NodeId, Message)> {
-        std::mem::take(&mut self.stash)
+    pub(crate) fn take_postponed(&mut self) -> VecDeque<(NodeId, Message)> {
+        std::mem::take(&mut self.postponed)
     }
 
     /// True if a peer's write must not be acknowledged: it began under an older ring, in which its

@@ -20,7 +20,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::takes_part,
+    cluster::is_ring_member,
     message::ring::Confirm,
     replica::OpHandle,
     runtime::{
@@ -254,7 +254,7 @@ pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let members = config
         .concerned()
         .into_iter()
-        .filter(|node| takes_part(config, *node));
+        .filter(|node| is_ring_member(config, *node));
     members
         .chain(cx.cluster.pending_members.keys().copied())
         .filter(|node| !cx.cluster.is_barred(*node))

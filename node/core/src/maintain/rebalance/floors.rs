@@ -2,8 +2,8 @@
 //!
 //! A key's version can fall only if all owners that accepted it have lost their data. No node can tell
 //! whether that has happened: one owner may be rebuilt from another whose loss is not known yet. So each
-//! configuration that gives up a data directory raises all floors. The floors are part of that configuration,
-//! so nobody decides without the directory and with an old floor.
+//! configuration that declares a data directory lost raises all floors. The floors are part of that
+//! configuration, so nobody decides without the directory and with an old floor.
 
 use quorate_ring::{ClusterConfig, RingEpoch};
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,7 +20,7 @@ pub(super) fn catalogue_for(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     catalogue
 }
 
-/// Returns a configuration that gives up a data directory, with raised floors.
+/// Returns a configuration that declares a data directory lost, with raised floors.
 pub(super) fn after_loss(cx: &Cx<'_>, mut config: ClusterConfig) -> ClusterConfig {
     let mut catalogue = catalogue_for(cx, config.epoch);
     if catalogue.raise_floors() {

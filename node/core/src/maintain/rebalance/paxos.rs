@@ -13,4 +13,4 @@ mod proposer;
 mod tests;
 
 pub(crate) use acceptor::Acceptor;
-pub(crate) use proposer::{Proposer, Turn};
+pub(crate) use proposer::{Proposer, ProposerStep};

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::floors::after_loss;
 use crate::{
-    cluster::{Cluster, takes_part},
+    cluster::{Cluster, is_ring_member},
     effect::outbox::{Continuation, Outbox},
     maintain::{
         lifecycle::{directory::Directory, gc_epochs},
@@ -57,7 +57,7 @@ impl RingChange {
             directory.schedule_recheck(cx);
         }
         if self.next_beat <= cx.now.mono {
-            self.beat(cx);
+            self.send_due_reports(cx);
         }
         self.start_due_work(cx, operations, directory);
     }
@@ -82,10 +82,10 @@ impl RingChange {
 
     /// Returns this node's progress in the current ring change, as reported to the members.
     pub(crate) fn progress(&self, cluster: &Cluster, replica: &Replica, out: &Outbox) -> Progress {
-        let outside = !takes_part(&cluster.config, cluster.me);
+        let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
         // hints, and has recorded on disk that it is empty.
-        let coming = |then: &Continuation| matches!(then, Continuation::CameBack(_));
+        let coming = |then: &Continuation| matches!(then, Continuation::AwayCleared(_));
         let is_away = replica.gc_epochs.is_away() || out.is_writing(coming);
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
         let pulled = self.transfers.progress(Reason::RingChange);
@@ -105,13 +105,13 @@ impl RingChange {
     }
 
     /// The progress of each member, this node included, as far as reported in this epoch.
-    pub(crate) fn progresses(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
+    pub(crate) fn member_progress(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
         let mut all = self.reports.clone();
         all.insert(cx.cluster.me, self.progress(cx.cluster, cx.replica, cx.out));
         all
     }
 
-    fn beat(&mut self, cx: &mut Cx<'_>) {
+    fn send_due_reports(&mut self, cx: &mut Cx<'_>) {
         let progress = self.progress(cx.cluster, cx.replica, cx.out);
         if self.reported_clean != progress.clean {
             self.reported_clean = progress.clean;
@@ -125,7 +125,7 @@ impl RingChange {
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
         // A node outside the ring always reports to all peers: tombstone GC waits until all know it is empty.
-        let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
+        let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
         if !busy && !outside && !peers.is_empty() {
             // Report to one peer at a time, in rotation. Reports never stop, because a peer ignores
             // them until it has heard of this node.
@@ -139,11 +139,11 @@ impl RingChange {
         for node in &peers {
             cx.send_ring(*node, RpcId(0), RingMessage::Beat(progress));
         }
-        cx.cluster.tell_members(cx.out, &peers);
+        cx.cluster.send_members(cx.out, &peers);
     }
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
-    pub(crate) fn tell(&mut self, cx: &mut Cx<'_>, node: NodeId) {
+    pub(crate) fn send_progress(&mut self, cx: &mut Cx<'_>, node: NodeId) {
         let progress = self.progress(cx.cluster, cx.replica, cx.out);
         cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
     }
@@ -159,7 +159,7 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn beaten(
+    pub(crate) fn handle_progress(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -183,7 +183,7 @@ impl RingChange {
             if self.reports.insert(from, progress).is_none() {
                 // The peer may have adopted this configuration only after our last progress report,
                 // so report again.
-                self.tell(cx, from);
+                self.send_progress(cx, from);
             }
         }
         self.start_due_work(cx, operations, directory);
@@ -221,7 +221,7 @@ impl RingChange {
         } else {
             config.settled(uuid)
         };
-        self.propose_alone(cx, &next);
+        self.propose_in_background(cx, &next);
     }
 
     /// Returns the joining members whose data directory was replaced during the ring change.
@@ -246,7 +246,7 @@ impl RingChange {
     }
 
     fn is_step_done(&self, cx: &Cx<'_>, config: &ClusterConfig) -> bool {
-        let reports = self.progresses(cx);
+        let reports = self.member_progress(cx);
         config.concerned().iter().all(|node| {
             let Some(report) = reports.get(node) else {
                 return false;
@@ -261,7 +261,7 @@ impl RingChange {
     /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
     pub(crate) fn clear_away(&mut self, cx: &mut Cx<'_>) {
-        let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
+        let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
         let holds = !self.is_clean() || keeps_hints_outside(cx);
         if outside && cx.replica.gc_epochs.is_away() && !holds {
             gc_epochs::clear_away(cx);
@@ -270,25 +270,25 @@ impl RingChange {
 
     /// True if `node` is outside the ring, and has reported that it holds no records or hints.
     pub(crate) fn has_left_empty(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        !takes_part(&cx.cluster.config, node) && self.empty_outside.contains(&node)
+        !is_ring_member(&cx.cluster.config, node) && self.empty_outside.contains(&node)
     }
 
     /// Returns any node outside the ring that has not yet reported that it holds no records or hints.
-    pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    pub(crate) fn departed_node_with_data(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();
         // A barred node cannot report, and must not be able to stop tombstone GC by asking to join.
         let outside = outside.filter(|node| !cx.cluster.is_barred(*node));
         let mut outside = outside.chain(config.concerned());
         let unclean =
-            |node: &NodeId| !takes_part(config, *node) && !self.empty_outside.contains(node);
+            |node: &NodeId| !is_ring_member(config, *node) && !self.empty_outside.contains(node);
         outside.find(unclean)
     }
 
     /// Handles the report of a node outside the ring on whether it is empty. An empty node stays
     /// empty: it merges nothing before it rejoins the ring.
     pub(crate) fn record_pending(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
-        if takes_part(&cx.cluster.config, node) {
+        if is_ring_member(&cx.cluster.config, node) {
             return;
         }
         if clean {
@@ -303,5 +303,5 @@ impl RingChange {
 
 /// True if this node is outside the ring and still keeps hints. It has to deliver them first.
 fn keeps_hints_outside(cx: &Cx<'_>) -> bool {
-    !takes_part(&cx.cluster.config, cx.cluster.me) && cx.replica.holds_hint_in(&(0..=u64::MAX))
+    !is_ring_member(&cx.cluster.config, cx.cluster.me) && cx.replica.holds_hint_in(&(0..=u64::MAX))
 }

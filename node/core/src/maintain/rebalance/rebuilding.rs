@@ -63,7 +63,7 @@ impl RingChange {
             if self.proposing.is_none() {
                 let note = format!("{} is being rebuilt", cx.cluster.name(me));
                 let next = after_loss(cx, config.suspending(&[me], note));
-                self.propose_alone(cx, &next);
+                self.propose_in_background(cx, &next);
             }
         } else {
             self.name_founders(cx, directory, &config);
@@ -81,7 +81,7 @@ impl RingChange {
             if config.directory(node) != Some(NodeUuid::ANY) {
                 next = after_loss(cx, next);
             }
-            self.propose_alone(cx, &next);
+            self.propose_in_background(cx, &next);
         }
     }
 
@@ -105,7 +105,7 @@ impl RingChange {
             let uuid = if node == me {
                 own
             } else {
-                directory.only_of(node)?
+                directory.only_uuid_of(node)?
             };
             Some(Voter { node, uuid })
         });
@@ -121,7 +121,7 @@ impl RingChange {
         }
         if since + wait <= now && !known.is_empty() && self.proposing.is_none() {
             let note = format!("{}; their directories are named", config.note);
-            self.propose_alone(cx, &config.naming(&known, note));
+            self.propose_in_background(cx, &config.naming(&known, note));
         }
     }
 
@@ -145,7 +145,7 @@ impl RingChange {
         } else if self.proposing.is_none() && self.is_clean() {
             let uuid = cx.replica.identity().uuid;
             let note = format!("{} has been rebuilt", cx.cluster.name(node));
-            self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], note));
+            self.propose_in_background(cx, &config.naming(&[Voter { node, uuid }], note));
         }
     }
 

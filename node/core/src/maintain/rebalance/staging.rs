@@ -48,7 +48,7 @@ fn conflict(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::Conflict, message)
 }
 
-fn under_way(cx: &Cx<'_>) -> ErrorBody {
+fn change_in_progress(cx: &Cx<'_>) -> ErrorBody {
     let state = cx.cluster.config.phase.as_str();
     conflict(format!(
         "a change is under way ({state}); see quorate ring transfers"
@@ -63,11 +63,11 @@ fn declares_lost(cx: &Cx<'_>, change: &StagedChange) -> bool {
         ring.members_in(site)
             .all(|member| !cx.cluster.is_up(member.id))
     };
-    let places = matches!(
+    let is_placement = matches!(
         change,
         StagedChange::Placement { .. } | StagedChange::Bucket { .. }
     );
-    matches!(change, StagedChange::Remove { .. }) || (places && ring.sites().any(is_down))
+    matches!(change, StagedChange::Remove { .. }) || (is_placement && ring.sites().any(is_down))
 }
 
 /// Plans the staged changes, starting from the ring that currently serves reads.
@@ -83,7 +83,7 @@ fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
 /// Returns the buckets as they are after a plan.
 fn planned_buckets(cx: &Cx<'_>, plan: &Plan) -> Vec<BucketInfo> {
     let mut catalogue = cx.cluster.catalogue.clone();
-    catalogue.regroup(&plan.ring, &plan.buckets);
+    catalogue.set_placements(&plan.ring, &plan.buckets);
     catalogue.list()
 }
 
@@ -142,7 +142,7 @@ impl RingChange {
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve(cx, change)?;
         if cx.cluster.config.phase != Phase::Stable && !declares_lost(cx, change) {
-            return Err(under_way(cx));
+            return Err(change_in_progress(cx));
         }
         let mut next = self.staged.clone();
         let mut without_dead = self.staged.clone();
@@ -187,7 +187,7 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn take_staged(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
+    pub(crate) fn merge_staged(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
         let Ok(theirs) = Staged::from_bytes(bytes) else {
             return;
         };
@@ -209,7 +209,7 @@ impl RingChange {
 
     fn plan_ring(&self, cx: &Cx<'_>) -> Result<Plan, ErrorBody> {
         if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
-            return Err(under_way(cx));
+            return Err(change_in_progress(cx));
         }
         plan(cx, &self.staged).map_err(|error| conflict(error.to_string()))
     }
@@ -230,8 +230,8 @@ impl RingChange {
             );
             return Err(conflict(message));
         }
-        self.all_clean(cx, &plan)?;
-        self.all_switched(cx, &plan)?;
+        self.check_joiners_empty(cx, &plan)?;
+        self.check_all_switched(cx, &plan)?;
         let changes = self.staged.changes().map(Change::describe);
         let mut note = changes.collect::<Vec<_>>().join(", ");
         if request.force.is_some() {
@@ -241,7 +241,7 @@ impl RingChange {
         let stable = cx.cluster.config.ended(uuid);
         let epoch = RingEpoch::new(stable.epoch.get() + 1);
         let mut catalogue = catalogue_for(cx, epoch);
-        catalogue.regroup(&plan.old, &plan.buckets);
+        catalogue.set_placements(&plan.old, &plan.buckets);
         if request.force.is_some() {
             catalogue.record_force(epoch);
         }
@@ -273,8 +273,8 @@ impl RingChange {
 
     /// Refuses to complete the running ring change while a node may still read from the old owners:
     /// writes would no longer reach those owners.
-    fn all_switched(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
-        let reports = self.progresses(cx);
+    fn check_all_switched(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
+        let reports = self.member_progress(cx);
         let mut behind = cx.cluster.config.concerned();
         behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
@@ -289,9 +289,9 @@ impl RingChange {
 
     /// Refuses a plan that adds a node that has not reported that it holds no data. A node that rejoins sets
     /// aside the records that it has not handed over yet, and they may be the only copies.
-    fn all_clean(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
+    fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &Plan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
-        let reports = self.progresses(cx);
+        let reports = self.member_progress(cx);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.clean,
             None => self.empty_outside.contains(&node),
@@ -368,7 +368,8 @@ impl RingChange {
             return Err(conflict(message));
         };
         // Drop this node's proposal to advance the ring change: it would compete with the abort.
-        self.proposing.take_if(|proposing| proposing.is_alone());
+        self.proposing
+            .take_if(|proposing| proposing.is_background());
         self.may_propose(cx, self.voters_up(cx, directory, &config))?;
         self.propose(cx, &back, Some(origin), deadline);
         Ok(())
@@ -377,7 +378,7 @@ impl RingChange {
     /// The state of the ring, the staged changes, and the progress of every member.
     pub(crate) fn ring_answer(&self, cx: &Cx<'_>) -> RingStatus {
         let config = &cx.cluster.config;
-        let reports = self.progresses(cx);
+        let reports = self.member_progress(cx);
         let mut nodes = config.concerned();
         // Leave out a node that has left the ring and reported that it holds no data: it may be
         // switched off, and nothing waits for it.
@@ -406,7 +407,7 @@ impl RingChange {
 
     /// The warnings of the plan, and those about nodes that are down or short of space.
     fn plan_warnings(&self, cx: &Cx<'_>, plan: &Plan) -> Vec<String> {
-        let reports = self.progresses(cx);
+        let reports = self.member_progress(cx);
         let members = plan.held.keys().copied();
         let down = members.filter(|node| !cx.cluster.is_up(*node) && !plan.dead.contains(node));
         let plan_warnings = PlanWarnings {
@@ -433,7 +434,7 @@ impl RingChange {
     }
 
     fn plan_reply(&self, cx: &Cx<'_>, plan: &Plan) -> RingPlan {
-        let reports = self.progresses(cx);
+        let reports = self.member_progress(cx);
         let config = &cx.cluster.config;
         let name = |node: NodeId| {
             let member = plan.ring.member(node).or_else(|| config.member(node));
@@ -529,7 +530,7 @@ fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody>
                     "no node {name:?} has joined the cluster; start it with --join first"
                 ))
             })?;
-        let known = cx.cluster.located(known);
+        let known = cx.cluster.with_current_address(known);
         let zone = zone.unwrap_or(&known.zone);
         let weight = weight.unwrap_or(known.weight);
         Member::new(&known.name, &known.address, zone, weight)

@@ -21,7 +21,7 @@ use crate::{
         lifecycle::directory::Directory,
         rebalance::{
             change::{Proposing, RingChange},
-            paxos::{Proposer, Turn},
+            paxos::{Proposer, ProposerStep},
         },
     },
     message::{
@@ -37,21 +37,22 @@ use crate::{
 };
 
 /// How long a proposer waits before it repeats a message. Added jitter separates rival proposers.
-const AGAIN: Duration = Duration::from_millis(200);
+const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a voter waits for its accepted configuration to be chosen before proposing it itself.
-const ORPHANED: Duration = Duration::from_secs(3);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of a configuration proposal for which no client waits.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause of a beaten proposer. It leaves time for further ballots within `TIMEOUT`.
+/// The longest pause of a preempted proposer. It leaves time for further ballots within `TIMEOUT`.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Returns the bound of a beaten proposer's random pause. A ballot needs two undisturbed round trips, and
-/// each voter may be a rival. Between sites, `AGAIN` alone would let them beat each other for ever.
+/// Returns the bound of a preempted proposer's random pause. A ballot needs two undisturbed round trips, and
+/// each voter may be a rival. Between sites, `RESEND_INTERVAL` alone would let them preempt each other for
+/// ever.
 fn backoff(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
     let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
-    (AGAIN + round_trips * 3).min(BACKOFF_MAX)
+    (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX)
 }
 
 /// How many voters of a configuration are up and may vote, and how many there are.
@@ -84,7 +85,7 @@ impl RingChange {
         let voters: Vec<NodeId> = voters.collect();
         let quorum = quorum(cx, voters.len());
         let proposer = Proposer::new(config.epoch.get(), voters, quorum, wanted, own);
-        let deadline = until.max(cx.now.mono + AGAIN);
+        let deadline = until.max(cx.now.mono + RESEND_INTERVAL);
         self.proposing = Some(Proposing {
             proposer,
             origin,
@@ -97,13 +98,13 @@ impl RingChange {
     }
 
     /// Proposes a configuration for which no client waits.
-    pub(crate) fn propose_alone(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+    pub(crate) fn propose_in_background(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let until = cx.now.mono + TIMEOUT;
         self.propose(cx, config, None, until);
     }
 
     fn begin_ballot(&mut self, cx: &mut Cx<'_>) {
-        let pause = AGAIN + cx.jitter(AGAIN);
+        let pause = RESEND_INTERVAL + cx.jitter(RESEND_INTERVAL);
         let Some(proposing) = &mut self.proposing else {
             return;
         };
@@ -196,17 +197,17 @@ impl RingChange {
             return;
         }
         match proposing.proposer.vote(from, ballot, vote) {
-            Turn::Wait => {}
-            Turn::Propose(..) => self.resend_ballot(cx),
-            Turn::Beaten => {
+            ProposerStep::Wait => {}
+            ProposerStep::Propose(..) => self.resend_ballot(cx),
+            ProposerStep::Preempted => {
                 proposing.beaten = true;
                 let backoff = backoff(cx);
                 let pause = cx.jitter(backoff);
                 proposing.again = cx.now.mono + pause;
             }
-            Turn::Chosen(value) => {
+            ProposerStep::Chosen(value) => {
                 if let Ok(config) = ClusterConfig::from_bytes(&value) {
-                    spread(cx, &config);
+                    broadcast_decision(cx, &config);
                     Self::learn(cx, directory, Arc::new(config));
                 }
             }
@@ -269,7 +270,7 @@ impl RingChange {
                 if proposing.beaten {
                     self.begin_ballot(cx);
                 } else {
-                    let pause = AGAIN + cx.jitter(AGAIN);
+                    let pause = RESEND_INTERVAL + cx.jitter(RESEND_INTERVAL);
                     if let Some(proposing) = &mut self.proposing {
                         proposing.again = now + pause;
                     }
@@ -285,12 +286,12 @@ impl RingChange {
             return;
         };
         let since = self.accepted_since.unwrap_or(now);
-        if since + ORPHANED <= now
+        if since + ORPHAN_TIMEOUT <= now
             && let Ok(config) = ClusterConfig::from_bytes(value)
             && config.epoch.get() == cx.cluster.config.epoch.get() + 1
         {
-            self.accepted_since = Some(now + cx.jitter(ORPHANED));
-            self.propose_alone(cx, &config);
+            self.accepted_since = Some(now + cx.jitter(ORPHAN_TIMEOUT));
+            self.propose_in_background(cx, &config);
         }
     }
 
@@ -306,7 +307,7 @@ impl RingChange {
         }
         let reported = self.reports.get(&node);
         let reported = reported.map(|report| NodeUuid::new(report.uuid));
-        let known = reported.or_else(|| directory.last_of(node));
+        let known = reported.or_else(|| directory.last_uuid_of(node));
         known.unwrap_or(NodeUuid::ANY)
     }
 
@@ -358,7 +359,7 @@ impl RingChange {
 }
 
 /// Sends the chosen configuration to every member.
-fn spread(cx: &mut Cx<'_>, config: &ClusterConfig) {
+fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
     let bytes: Bytes = config.to_bytes().into();
     for node in config.concerned() {
         if node != cx.cluster.me {

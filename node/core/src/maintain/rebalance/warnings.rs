@@ -234,7 +234,7 @@ impl PlanWarnings<'_> {
             let quorum = |site| {
                 Quorum::for_site(Threshold::of_writes(bucket), ring, partition, bucket, site)
             };
-            // Nobody writes in a site that is given up.
+            // No client writes in a site that is declared lost.
             let is_away = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
             new.sites().any(|site| !quorum(site).can_be_met(is_away))
         };

@@ -33,7 +33,7 @@ use self::{
 };
 use super::{
     merkle::{forest::Forest, leaves::Wanted},
-    scrub::{LOOK_TASK, Scrub},
+    scrub::{REREAD_TASK, Scrub},
 };
 use crate::{
     cluster::Cluster,
@@ -79,8 +79,8 @@ struct Pair {
     moved_keys: u64,
     moved_bytes: u64,
     trouble: &'static str,
-    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all rest
-    /// equally long, so that one session compares them all again.
+    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all have the
+    /// same backoff, so that one session compares them all again.
     backed_off: Option<(BTreeSet<u32>, Instant)>,
 }
 
@@ -163,8 +163,11 @@ impl AntiEntropy {
             self.pairs.insert(key, pair);
         }
         let layout = &self.layout;
-        self.sessions
-            .retain(|_, session| !layout.domain((session.peer, session.placement)).is_empty());
+        self.sessions.retain(|_, session| {
+            !layout
+                .shared_leaves((session.peer, session.placement))
+                .is_empty()
+        });
     }
 
     /// Returns when anti-entropy next checks for work that is due.
@@ -296,7 +299,8 @@ impl AntiEntropy {
         pair.behind = tally.behind;
         if let SessionStatus::Failed(why) = outcome {
             pair.trouble = why;
-            // A busy peer takes a part each time. Backing off further would only prolong the repair.
+            // An overloaded peer still accepts some records in each session. Backing off further would only
+            // prolong the repair.
             if tally.moved_keys > 0 {
                 pair.after_failure.reset();
             }
@@ -335,7 +339,7 @@ impl AntiEntropy {
     }
 
     /// Starts answering a peer's request that needs the store or the replica.
-    fn make(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
+    fn start_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
         if self.answers.len() >= ANSWERS_MAX {
             cx.out.event(Event::Refused {
                 limit: Limit::TreeAnswers,
@@ -532,7 +536,7 @@ impl AntiEntropy {
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. } => {
-                self.make(cx, from, id, message);
+                self.start_answer(cx, from, id, message);
             }
             TreeMessage::Agreed { placement, ms_ago } => self.agreed(cx, (from, placement), ms_ago),
             TreeMessage::AskRoots(AskRoots { compare }) => self.roots(cx, from, id, compare),
@@ -555,8 +559,8 @@ impl AntiEntropy {
 
     /// Handles the result of a replica job that anti-entropy has submitted.
     pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, record_key: &RecordKey, done: Done) {
-        if task == LOOK_TASK {
-            return self.scrub.looked(cx, record_key, &done);
+        if task == REREAD_TASK {
+            return self.scrub.handle_reread(cx, record_key, &done);
         }
         if matches!(done, Done::Refused(Refusal::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
@@ -708,10 +712,10 @@ impl AntiEntropy {
         self.behind
     }
 
-    /// True once the scrub (a scan of all records) that was requested under the number `request_pass` has
+    /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
     /// finished, and the expired values that it found are removed.
-    pub(crate) fn has_scrubbed(&self, request_pass: u64) -> bool {
-        self.scrub.has_fulfilled(request_pass) && self.expiry.next_timeout(self.next_tick).is_none()
+    pub(crate) fn has_scrubbed(&self, request_seq: u64) -> bool {
+        self.scrub.has_fulfilled(request_seq) && self.expiry.next_timeout(self.next_tick).is_none()
     }
 
     /// When the last scrub, a scan of all records for damage, ended.

@@ -14,7 +14,7 @@ use super::anti_entropy::AntiEntropy;
 use crate::{
     effect::outbox::Continuation,
     runtime::context::Cx,
-    storage::{Write, fact::Format, ring::META_AGREED_KEY},
+    storage::{Write, metadata::Format, ring::META_AGREED_KEY},
 };
 
 const FORMAT: Format = Format {
@@ -41,7 +41,8 @@ impl SiteLags {
         }
     }
 
-    /// Returns the lags that the comparisons know, and else those of before. `now_ms` is the cluster's time.
+    /// Returns each site's lag from this process's comparisons, or else the stored one. `now_ms` is the
+    /// cluster's time.
     pub(crate) fn complete(&self, mut lags: Vec<SiteLag>, now_ms: Option<u64>) -> Vec<SiteLag> {
         for lag in &mut lags {
             let stored = || Some(now_ms?.saturating_sub(*self.agreed_ms.get(&lag.site)?) / 1_000);

@@ -24,22 +24,22 @@ use crate::{
 
 /// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
 /// comparisons use other ids.
-pub(crate) const LOOK_TASK: u64 = 0;
+pub(crate) const REREAD_TASK: u64 = 0;
 /// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
 const PAGE_STEP: Duration = Duration::from_millis(50);
 /// The pause between two scrub passes if values have expired, since only a pass frees their space.
 const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
 /// Maximum number of damaged records that the scrub rereads at once.
-const LOOKS_MAX: usize = 16;
+const REREADS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const REREAD_INTERVAL: Duration = Duration::from_millis(100);
 /// A collection is never split over nodes, so each pass warns of one with this many items.
 const MANY_ITEMS: u64 = 1_000_000;
 
 #[derive(Debug, Default)]
 struct Pass {
     /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
-    request_pass: u64,
+    request_seq: u64,
     records: u64,
     bytes: u64,
     damaged: u64,
@@ -89,16 +89,16 @@ impl Scrub {
     pub(crate) fn request_pass(&mut self, now: Instant) -> bool {
         self.wished += 1;
         self.from = now;
-        if self.is_hurried() {
+        if self.is_requested() {
             return false;
         }
         self.pass.take().is_some()
     }
 
     /// True if a complete scan of all records has fulfilled the operator's scrub request with the
-    /// number `request_pass`.
-    pub(crate) const fn has_fulfilled(&self, request_pass: u64) -> bool {
-        self.fulfilled >= request_pass
+    /// number `request_seq`.
+    pub(crate) const fn has_fulfilled(&self, request_seq: u64) -> bool {
+        self.fulfilled >= request_seq
     }
 
     /// Shortens the pause before the next pass, because expired values wait for removal.
@@ -110,8 +110,8 @@ impl Scrub {
         }
     }
 
-    fn is_hurried(&self) -> bool {
-        let hurried = |pass: &Pass| self.fulfilled < pass.request_pass;
+    fn is_requested(&self) -> bool {
+        let hurried = |pass: &Pass| self.fulfilled < pass.request_seq;
         self.pass.as_ref().is_some_and(hurried)
     }
 
@@ -138,9 +138,9 @@ impl Scrub {
 
     /// Records that the scan has requested a page, and starts a pass if none is running.
     pub(crate) fn begin(&mut self) {
-        let request_pass = self.wished;
+        let request_seq = self.wished;
         self.pass.get_or_insert_with(|| Pass {
-            request_pass,
+            request_seq,
             ..Pass::default()
         });
     }
@@ -179,7 +179,7 @@ impl Scrub {
 
     /// How long to pause after a page of this size.
     pub(crate) fn pace(&self, bytes: usize, per_second: u64) -> Duration {
-        if self.is_hurried() {
+        if self.is_requested() {
             return Duration::ZERO;
         }
         let micros = (bytes as u64).saturating_mul(1_000_000) / per_second.max(1);
@@ -206,18 +206,18 @@ impl Scrub {
         if self.due.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
-        self.paused_until = cx.now.mono + LOOK_AGAIN;
-        while self.looking < LOOKS_MAX
+        self.paused_until = cx.now.mono + REREAD_INTERVAL;
+        while self.looking < REREADS_MAX
             && recovering + self.looking < cx.limits.recoveries_max
             && let Some(record_key) = self.due.pop_front()
         {
             self.looking += 1;
-            cx.submit_for(Caller::Tree(LOOK_TASK), &record_key, Job::ReadDurable);
+            cx.submit_for(Caller::Tree(REREAD_TASK), &record_key, Job::ReadDurable);
         }
     }
 
     /// Handles the result of rereading a damaged record.
-    pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &Done) {
+    pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &Done) {
         self.looking = self.looking.saturating_sub(1);
         if matches!(done, Done::Refused(Refusal::Limit(_))) {
             self.due.push_back(record_key.clone());
@@ -232,7 +232,7 @@ impl Scrub {
         let Some(pass) = self.pass.take_if(|pass| pass.read) else {
             return;
         };
-        self.fulfilled = pass.request_pass;
+        self.fulfilled = pass.request_seq;
         self.passes += 1;
         cx.out.event(Event::Scrubbed {
             records: pass.records,

@@ -120,7 +120,8 @@ impl Clock {
                 }
                 Ordering::Equal => {
                     joined.push((a.0, a.1.max(b.1)));
-                    (left, right) = (ours.next(), theirs.next());
+                    left = ours.next();
+                    right = theirs.next();
                 }
             }
         }

@@ -43,7 +43,7 @@ impl Cx<'_> {
         let is_alone_enough = self.cluster.is_majority_of_site(|_| true);
         let in_site =
             others.filter(|node| is_alone_enough && !self.cluster.is_in_remote_site(*node));
-        self.clock.expect_in_site(in_site.collect());
+        self.clock.set_site_members(in_site.collect());
     }
 
     /// True if this process has heard the clocks of a majority of the ring, its own included.
@@ -66,7 +66,7 @@ impl Cx<'_> {
             return;
         }
         self.correct_stamps();
-        if self.clock.wants_to_read() {
+        if self.clock.needs_stored_bound() {
             let ticket = self.out.ticket();
             self.clock.reading(ticket);
             self.out.push(Output::Store(Command::Read {

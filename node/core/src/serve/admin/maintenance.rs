@@ -16,7 +16,7 @@ use quorate_wire::{
 
 use self::verify::VerifyOp;
 use crate::{
-    cluster::hybrid_clock::no_time,
+    cluster::hybrid_clock::unknown_time_error,
     message::{
         call::{Call, CountHints},
         maintenance::{AskCompaction, AskScrub, Discard, Drain, QUARANTINE_ITEMS_MAX},
@@ -70,7 +70,7 @@ pub(crate) fn begin(
         MaintenanceRequest::Quarantine { node, after } => {
             let node = known_node(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
-            cx.cluster_time_ms().ok_or_else(no_time)?;
+            cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
             let call = salvage::request(after.unwrap_or_default());
             ask_one(cx, origin, node, &call, deadline, salvage::report);
         }

@@ -96,7 +96,7 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     let all = ring.chain(other).chain(waiting);
     let all: BTreeMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
     all.into_values()
-        .map(|member| cluster.located(member))
+        .map(|member| cluster.with_current_address(member))
         .collect()
 }
 

@@ -157,7 +157,8 @@ fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
     fixture.restart();
     fixture.pass(2_000);
     let mortal = fixture.put("a", |write| {
-        (write.w, write.ttl_ms) = (Some(1), Some(60_000));
+        write.w = Some(1);
+        write.ttl_ms = Some(60_000);
     });
     assert_eq!(fixture.code(mortal), "overloaded");
     assert!(fixture.stored("a").is_none());
@@ -274,8 +275,10 @@ fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
     let mut fixture = Fixture::new(1);
     let op_id = id_of(fixture.now.wall_ms - 120_000);
     let put = fixture.put("k", |write| {
-        (write.op_id, write.retry) = (op_id, true);
-        (write.ttl_ms, write.w) = (Some(60_000), Some(1));
+        write.op_id = op_id;
+        write.retry = true;
+        write.ttl_ms = Some(60_000);
+        write.w = Some(1);
     });
     let expires = fixture.written(put).siblings[0].expires_at_ms;
     assert_eq!(expires, Some(fixture.now.wall_ms + 60_000));

@@ -175,7 +175,7 @@ impl WaitOp {
         // The first notifications are those of one write, at each of its owners.
         self.earliest =
             now + PAUSE_MAX.min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
-        let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
+        let owners = cx.by_speed(&cx.cluster.serving_owners(&self.record_key));
         let rpc_timeout = owners
             .iter()
             .map(|node| cx.rpc_timeout(*node))
@@ -199,7 +199,7 @@ impl WaitOp {
         if !is_watched || is_remote || wake < self.until {
             return self.sleep(cx, now);
         }
-        let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
+        let owners = cx.by_speed(&cx.cluster.serving_owners(&self.record_key));
         self.ask(cx, owners, WatchRequest::Renew);
         self.wait()
     }
@@ -349,7 +349,7 @@ impl WaitOp {
                     "{} reaches too few replicas of key {} to hear of its changes. {}",
                     cx.cluster.name(cx.cluster.me),
                     self.record_key,
-                    cx.cluster.advice()
+                    cx.cluster.unreachable_advice()
                 );
                 let error = ErrorBody::new(ErrorCode::Unavailable, message);
                 return self.end(cx, Response::Error(error));

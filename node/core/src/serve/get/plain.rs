@@ -27,7 +27,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
 use self::call::{Answer, FetchedCopy, ReadCall};
 use crate::{
-    cluster::{hybrid_clock::no_time, owners::SiteScope},
+    cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
     effect::{
         event::Event,
         notice::{Notice, ReadOutcome, Repaired},
@@ -318,7 +318,7 @@ impl ReadOp {
             self.calls.expect(cx, node, call);
         } else {
             call.fetch.known = self.known.as_deref().map(Stored::fingerprint);
-            cx.peers.asks(node, sent);
+            cx.peers.record_request(node, sent);
             self.calls.ask(cx, node, call);
         }
     }
@@ -585,7 +585,7 @@ impl ReadOp {
     fn reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // No clock hides a value from a feed. Its removal is a change of its own.
         let now_ms = if self.notifiers().is_empty() {
-            cx.time_for(merged).ok_or_else(no_time)?
+            cx.time_for(merged).ok_or_else(unknown_time_error)?
         } else {
             0
         };
@@ -657,7 +657,7 @@ pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Result<Ge
         cx,
         key,
         state,
-        cx.time_for(state).ok_or_else(no_time)?,
+        cx.time_for(state).ok_or_else(unknown_time_error)?,
     ))
 }
 

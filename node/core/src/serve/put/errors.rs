@@ -62,7 +62,9 @@ impl WriteOp {
                 format!("this operation id wrote something else to key {key}; use a new one"),
             ),
             // The write may only look old by this node's clock. Another node can tell.
-            Refusal::TooOld if cx.cluster_time_ms().is_none() => return hybrid_clock::no_time(),
+            Refusal::TooOld if cx.cluster_time_ms().is_none() => {
+                return hybrid_clock::unknown_time_error();
+            }
             Refusal::TooOld => {
                 let message = format!(
                     "key {key} may have applied and forgotten this write, and has not applied it now. \

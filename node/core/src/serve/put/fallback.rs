@@ -14,7 +14,7 @@ use quorate_wire::ErrorBody;
 
 use super::WriteOp;
 use crate::{
-    cluster::takes_part,
+    cluster::is_ring_member,
     effect::event::Event,
     message::{Message, RpcId, hint::HintMessage},
     model::{
@@ -142,7 +142,8 @@ impl WriteOp {
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
-            let takes_hints = **holder != cx.cluster.me && takes_part(&cx.cluster.config, **holder);
+            let takes_hints =
+                **holder != cx.cluster.me && is_ring_member(&cx.cluster.config, **holder);
             takes_hints && self.hinted.contains(holder) && self.stored.contains(owner)
         };
         let Some((&holder, _)) = self.fallbacks.iter().find(is_spare) else {

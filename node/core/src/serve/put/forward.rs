@@ -75,7 +75,7 @@ impl Coordinators {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
     pub(crate) fn eventual(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
         Self {
-            owners: cx.cluster.near_owners(&record_key),
+            owners: cx.cluster.serving_owners(&record_key),
             record_key,
             fallbacks: if sloppy {
                 Fallbacks::InReach
@@ -499,7 +499,7 @@ impl ForwardOp {
             let record_key = cx
                 .cluster
                 .record_key(&bucket, &self.write.key, &self.write.sort);
-            self.coordinators.owners = cx.cluster.near_owners(&record_key);
+            self.coordinators.owners = cx.cluster.serving_owners(&record_key);
         }
         if self.attempts.is_empty() || self.deferred_response.is_some() {
             self.retry_at = cx.now.mono;

@@ -251,7 +251,7 @@ impl WriteOp {
             let rpc_timeout = cx.rpc_timeout(node);
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.limit.is_none() {
-                    cx.peers.silent(node, now.since(copy.sent));
+                    cx.peers.record_timeout(node, now.since(copy.sent));
                 } else if self.write.sloppy {
                     // The node has refused the copy before. If it stays silent now, it may be down.
                     copy.fallback_at = Some(now + rpc_timeout);

@@ -15,7 +15,7 @@ use crate::{
     storage::{
         Bounds, RecordKey, ScanResult, Table, Unreadable,
         gap::token_of,
-        scan::{OneBucket, ScanOrder, StoreRange},
+        scan::{BucketFilter, ScanOrder, StoreRange},
         trie::{LEAVES, first_token, leaf_of},
     },
 };
@@ -99,7 +99,7 @@ impl PageRead {
         self.page.stop = match self.rules.bucket {
             // The stop ends up in a cursor, so it must not reveal a key of another bucket. In place of such a
             // key, this gives the bucket's next empty key, which no record has.
-            Some(bucket) => OneBucket::anywhere(bucket).next(last),
+            Some(bucket) => BucketFilter::anywhere(bucket).next(last),
             None => Some(last.clone()),
         };
         Ok(None)

@@ -18,7 +18,7 @@ use super::{
     read::StrongReadOp,
 };
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock::no_time},
+    cluster::{buckets::Bucket, hybrid_clock::unknown_time_error},
     message::RpcId,
     model::{quorum::Nodes, versions::strong::apply},
     runtime::{
@@ -101,7 +101,7 @@ fn propose(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if write.lacks_time {
-        return Err(no_time());
+        return Err(unknown_time_error());
     }
     if !cx.may_vote(&write.record_key) {
         let message = format!(

@@ -135,7 +135,9 @@ impl StrongReadOp {
         };
         first.retain(|node| !self.notifiers.contains(node));
         first.extend_from_slice(&self.notifiers);
-        let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
+        let usual = first
+            .iter()
+            .map(|node| cx.peers.tail_latency(*node, cx.limits));
         let pause = usual.max().unwrap_or(cx.limits.hedge_min);
         let timer = Resend::new(pause).at_least(cx.limits.replica_limit_min);
         self.states.set_timer(cx, timer);
@@ -156,7 +158,7 @@ impl StrongReadOp {
             return self.states.expect(cx, node, fetch);
         }
         fetch.known = self.cached.as_deref().map(Stored::fingerprint);
-        cx.peers.asks(node, cx.now.mono);
+        cx.peers.record_request(node, cx.now.mono);
         self.states.ask(cx, node, fetch);
     }
 

@@ -258,7 +258,7 @@ fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
     stop_other_owners(&mut fixture, &key);
     let usual = |fixture: &Fixture| {
         let shared = &fixture.node.shared;
-        shared.peers.usual(fallback, &shared.cluster.limits)
+        shared.peers.tail_latency(fallback, &shared.cluster.limits)
     };
     let before = usual(&fixture);
     let get = fixture.get(&key, 2);

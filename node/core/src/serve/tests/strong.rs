@@ -75,7 +75,8 @@ fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
 /// Writes a key, and returns its record.
 fn write(fixture: &mut Fixture, key: &str, ttl_ms: Option<u64>) -> Bytes {
     let put = fixture.put(key, |write| {
-        (write.bucket, write.ttl_ms) = ("strong".to_owned(), ttl_ms);
+        write.bucket = "strong".to_owned();
+        write.ttl_ms = ttl_ms;
     });
     let record = agree(fixture, key).remove(0);
     fixture.written(put);
@@ -316,7 +317,8 @@ fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
     fixture.holds_reads = true;
     fixture.hold_disk();
     fixture.put(&key, |write| {
-        (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000);
+        write.bucket = "strong".to_owned();
+        write.timeout_ms = 1_000;
     });
     assert_eq!(fixture.lose_held(), 1);
     let record_key = locate(&fixture, &key).0;

@@ -85,7 +85,8 @@ fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
 fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("cart", |write| {
-        (write.w, write.sloppy) = (Some(1), Some(false));
+        write.w = Some(1);
+        write.sloppy = Some(false);
         change(write);
     });
     for (from, id) in fetches(&mut fixture) {
@@ -113,7 +114,8 @@ fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
         ..HostStatus::default()
     });
     let put = fixture.put(&key, |write| {
-        (write.w, write.sloppy) = (Some(1), Some(false));
+        write.w = Some(1);
+        write.sloppy = Some(false);
     });
     assert_eq!(fixture.code(put), "overloaded");
 }
@@ -137,7 +139,8 @@ fn a_new_version_is_reported_with_its_own_stamp() {
     let mut fixture = with_bucket("lww");
     for _ in 0..2 {
         fixture.put("cart", |write| {
-            (write.bucket, write.w) = ("lww".to_owned(), Some(1));
+            write.bucket = "lww".to_owned();
+            write.w = Some(1);
         });
     }
     let stamps = fixture.events.iter().filter_map(|event| match event {
@@ -156,12 +159,14 @@ fn a_new_version_is_reported_with_its_own_stamp() {
 fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
     let mut fixture = with_bucket("lww");
     let slow = fixture.put("cart", |write| {
-        (write.bucket, write.sloppy) = ("lww".to_owned(), Some(false));
+        write.bucket = "lww".to_owned();
+        write.sloppy = Some(false);
     });
     fixture.pass(1_100);
     let later = Bytes::from_static(b"later");
     fixture.put("cart", |write| {
-        (write.bucket, write.w) = ("lww".to_owned(), Some(1));
+        write.bucket = "lww".to_owned();
+        write.w = Some(1);
         write.value = Some(later.clone());
     });
     for _ in 0..5 {

@@ -22,7 +22,7 @@ const ACTOR_BYTES: usize = 16 + 1;
 const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 
 /// Estimates the size of the encoding.
-pub(super) fn bytes_likely(counter: &Counter) -> usize {
+pub(super) fn estimated_size(counter: &Counter) -> usize {
     let shards = counter.shards.values();
     let shards: usize = shards.map(|shard| 56 + 16 * shard.listed.len()).sum();
     shards + 40 * counter.duplicates.len() + 20 * counter.base.names.len() + 40
@@ -182,7 +182,7 @@ fn actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
 }
 
 fn put_end(out: &mut BytesMut, end: End) {
-    // Never is the usual end, and takes one byte so.
+    // Most increments never expire. This encoding stores that in one byte.
     put_varint(out, end.0.wrapping_add(1));
 }
 

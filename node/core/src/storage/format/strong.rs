@@ -35,7 +35,7 @@ pub struct KeyVote {
 }
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
-pub(super) fn bytes_likely(strong: &Strong) -> usize {
+pub(super) fn estimated_size(strong: &Strong) -> usize {
     48 + OP_BYTES * (strong.ops.len() + strong.writers.len()) + VOTE_BYTES
 }
 

@@ -18,7 +18,7 @@ use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Incarnations};
-use crate::storage::fact::Format;
+use crate::storage::metadata::Format;
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the table of all members' known
 /// data directories.
@@ -85,7 +85,11 @@ pub(crate) struct IncarnationTable {
 impl IncarnationTable {
     /// Checks whether the data directory that `node` announces was rolled back or copied, and
     /// records it. Returns the verdict, and whether the table has changed.
-    pub(crate) fn hear(&mut self, node: NodeId, who: &Announcement) -> (DirectoryVerdict, bool) {
+    pub(crate) fn check_announcement(
+        &mut self,
+        node: NodeId,
+        who: &Announcement,
+    ) -> (DirectoryVerdict, bool) {
         if self.is_of_another(node, who.uuid) || !self.has_room(node) {
             return (DirectoryVerdict::Refused, false);
         }
@@ -124,9 +128,10 @@ impl IncarnationTable {
             known.cloned = known.number <= number;
             return (DirectoryVerdict::Refused, known.cloned);
         }
-        let news = (known.number, known.mark) != (number, mark);
-        (known.number, known.mark) = (number, mark);
-        (welcome(known_incarnations), news)
+        let has_changed = (known.number, known.mark) != (number, mark);
+        known.number = number;
+        known.mark = mark;
+        (welcome(known_incarnations), has_changed)
     }
 
     /// Merges an entry from another member's table into this table. True if this table has changed.
@@ -143,7 +148,8 @@ impl IncarnationTable {
                 let known = &mut known_incarnations[at];
                 let before = *known;
                 if known.number < told.number {
-                    (known.number, known.mark) = (told.number, told.mark);
+                    known.number = told.number;
+                    known.mark = told.mark;
                 }
                 known.cloned |= told.cloned;
                 *known != before
@@ -296,20 +302,20 @@ mod tests {
     fn a_directory_that_goes_on_is_welcome() {
         let mut incarnation_table = IncarnationTable::default();
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 1, &[1])),
+            incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1])),
             (DirectoryVerdict::Welcome, true)
         );
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 1, &[1])),
+            incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1])),
             (DirectoryVerdict::Welcome, false)
         );
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2])),
+            incarnation_table.check_announcement(NODE, &who(UUID, 2, &[1, 2])),
             (DirectoryVerdict::Welcome, true)
         );
         let later: Vec<u64> = (1..40).collect();
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 9, &later)),
+            incarnation_table.check_announcement(NODE, &who(UUID, 9, &later)),
             (DirectoryVerdict::Welcome, true)
         );
         assert_eq!(incarnation_table.only(NODE), Some(UUID));
@@ -318,25 +324,29 @@ mod tests {
     #[test]
     fn a_directory_that_forgot_a_life_is_refused() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2, 3]));
+        incarnation_table.check_announcement(NODE, &who(UUID, 2, &[1, 2, 3]));
         // The data directory was rolled back to its second checkpoint, and then started twice.
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2])).0,
+            incarnation_table
+                .check_announcement(NODE, &who(UUID, 2, &[1, 2]))
+                .0,
             DirectoryVerdict::Refused
         );
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 3, &[1, 2, 9])),
+            incarnation_table.check_announcement(NODE, &who(UUID, 3, &[1, 2, 9])),
             (DirectoryVerdict::Refused, true)
         );
         assert_eq!(
             incarnation_table
-                .hear(NODE, &who(UUID, 4, &[1, 2, 9, 10]))
+                .check_announcement(NODE, &who(UUID, 4, &[1, 2, 9, 10]))
                 .0,
             DirectoryVerdict::Refused
         );
         // The copy was detected, so now the original data directory is refused too.
         assert_eq!(
-            incarnation_table.hear(NODE, &who(UUID, 3, &[1, 2, 3, 4])).0,
+            incarnation_table
+                .check_announcement(NODE, &who(UUID, 3, &[1, 2, 3, 4]))
+                .0,
             DirectoryVerdict::Refused
         );
         assert_eq!(incarnation_table.only(NODE), None);
@@ -345,10 +355,10 @@ mod tests {
     #[test]
     fn a_new_directory_is_another_and_the_old_one_does_not_return() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.hear(NODE, &who(UUID, 1, &[1]));
+        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1]));
         let other = NodeUuid::new(8);
         assert_eq!(
-            incarnation_table.hear(NODE, &who(other, 1, &[5])),
+            incarnation_table.check_announcement(NODE, &who(other, 1, &[5])),
             (DirectoryVerdict::Another, true)
         );
         assert_eq!(
@@ -357,7 +367,7 @@ mod tests {
         );
         assert_eq!(
             incarnation_table
-                .hear(NodeId::new(3), &who(UUID, 1, &[1]))
+                .check_announcement(NodeId::new(3), &who(UUID, 1, &[1]))
                 .0,
             DirectoryVerdict::Refused
         );
@@ -369,7 +379,7 @@ mod tests {
         let hear = |incarnation_table: &mut IncarnationTable, uuid, boot| {
             let marks: Vec<u64> = (1..=boot).collect();
             incarnation_table
-                .hear(NODE, &who(NodeUuid::new(uuid), boot, &marks))
+                .check_announcement(NODE, &who(NodeUuid::new(uuid), boot, &marks))
                 .0
         };
         assert_eq!(
@@ -403,15 +413,15 @@ mod tests {
     fn what_others_tell_counts_too() {
         let mut one = IncarnationTable::default();
         let mut two = IncarnationTable::default();
-        one.hear(NODE, &who(UUID, 1, &[1, 2, 3]));
-        two.hear(NODE, &who(UUID, 1, &[1, 2]));
+        one.check_announcement(NODE, &who(UUID, 1, &[1, 2, 3]));
+        two.check_announcement(NODE, &who(UUID, 1, &[1, 2]));
         for incarnation in one.known_incarnations() {
             assert!(two.take(incarnation));
             assert!(!two.take(incarnation));
         }
         assert_eq!(two, one);
         assert_eq!(
-            two.hear(NODE, &who(UUID, 2, &[1, 2, 9])).0,
+            two.check_announcement(NODE, &who(UUID, 2, &[1, 2, 9])).0,
             DirectoryVerdict::Refused
         );
     }
@@ -419,9 +429,9 @@ mod tests {
     #[test]
     fn a_register_survives_its_bytes_and_damage_is_nothing() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.hear(NODE, &who(UUID, 1, &[1, 2, 3]));
-        incarnation_table.hear(NODE, &who(NodeUuid::new(u128::MAX - 5), 1, &[4]));
-        incarnation_table.hear(NodeId::new(1), &who(NodeUuid::new(1), 1, &[4]));
+        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1, 2, 3]));
+        incarnation_table.check_announcement(NODE, &who(NodeUuid::new(u128::MAX - 5), 1, &[4]));
+        incarnation_table.check_announcement(NodeId::new(1), &who(NodeUuid::new(1), 1, &[4]));
         incarnation_table.mark_cloned(NODE, UUID);
         let bytes = incarnation_table.to_bytes();
         assert_eq!(IncarnationTable::from_bytes(&bytes), incarnation_table);
@@ -442,7 +452,7 @@ mod tests {
     #[test]
     fn a_register_has_these_bytes() {
         let mut incarnation_table = IncarnationTable::default();
-        incarnation_table.hear(NODE, &who(UUID, 1, &[1, 2]));
+        incarnation_table.check_announcement(NODE, &who(UUID, 1, &[1, 2]));
         let bytes = incarnation_table.to_bytes();
         let hex = bytes.iter().fold(String::new(), |mut out, byte| {
             write!(out, "{byte:02x}").unwrap();

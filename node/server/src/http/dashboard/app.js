@@ -204,9 +204,9 @@ async function repeat(what, every) {
     } catch (error) {
       if (view.token === token) trouble(error);
     }
-    const patience = document.hidden ? 10 : 1;
+    const slowdown = document.hidden ? 10 : 1;
     await new Promise((resolve) => {
-      setTimeout(resolve, every * patience);
+      setTimeout(resolve, every * slowdown);
     });
   }
 }

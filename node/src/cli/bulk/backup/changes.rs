@@ -63,7 +63,7 @@ pub(super) async fn since(
             .changes
             .iter()
             .map(|change| Name::new(copy(&change.key), copy(&change.sort)));
-        changed.extend(names.map(|key| manifest.place(name, key)));
+        changed.extend(names.map(|key| manifest.position(name, key)));
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
         } else if changed.len() > CHANGED_MAX || stalled > STALLED_MAX {
@@ -89,13 +89,14 @@ pub(super) fn listing<'a>(
         .peekable();
     let mut changed = changed.into_iter().peekable();
     let listed = iter::from_fn(move || {
-        let unchanged = known.next_if(|(place, _)| changed.peek().is_none_or(|next| place < next));
         let unchanged =
-            unchanged.map(|(place, known)| (place, known.outline.map(|outline| outline.digest)));
+            known.next_if(|(position, _)| changed.peek().is_none_or(|next| position < next));
+        let unchanged = unchanged
+            .map(|(position, known)| (position, known.outline.map(|outline| outline.digest)));
         unchanged.or_else(|| {
-            let place = changed.next()?;
-            known.next_if(|(there, _)| *there == place);
-            Some((place, Some(0)))
+            let position = changed.next()?;
+            known.next_if(|(there, _)| *there == position);
+            Some((position, Some(0)))
         })
     });
     listed.map(

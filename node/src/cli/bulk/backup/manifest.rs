@@ -322,7 +322,7 @@ impl Manifest {
         parts.find(|part| part.settings.name == bucket)
     }
 
-    pub(super) fn place(&self, bucket: &str, name: Name) -> KeyPosition {
+    pub(super) fn position(&self, bucket: &str, name: Name) -> KeyPosition {
         let is_sorted = self.part(bucket).is_some_and(|part| part.settings.sorted);
         let length = if is_sorted { name.key.len() } else { 0 };
         ((Token::of(self.seed, bucket, &name.key), length), name)

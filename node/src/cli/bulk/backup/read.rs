@@ -176,7 +176,7 @@ impl BackupChain {
                 .filter_map(move |pair| index_file(folder, pair))
                 .flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
-            keys.map(move |(key, known)| (manifest.place(bucket, key), known))
+            keys.map(move |(key, known)| (manifest.position(bucket, key), known))
         });
         newest(layers.collect())
     }
@@ -186,9 +186,9 @@ impl BackupChain {
     pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<Outline> {
         let mut known = self.known(bucket).peekable();
         move |key| {
-            let place = self.newest().place(bucket, key.clone());
-            while known.next_if(|(there, _)| *there < place).is_some() {}
-            known.next_if(|(there, _)| *there == place)?.1.outline
+            let position = self.newest().position(bucket, key.clone());
+            while known.next_if(|(there, _)| *there < position).is_some() {}
+            known.next_if(|(there, _)| *there == position)?.1.outline
         }
     }
 
@@ -204,7 +204,7 @@ impl BackupChain {
             let records = files
                 .iter()
                 .flat_map(move |pair| read(folder, pair, damage));
-            records.map(move |(key, found)| (manifest.place(bucket, key), found))
+            records.map(move |(key, found)| (manifest.position(bucket, key), found))
         });
         newest(layers.collect())
     }
@@ -240,10 +240,10 @@ fn newest<T>(
     let mut layers: Vec<Peekable<_>> = layers.into_iter().map(Iterator::peekable).collect();
     iter::from_fn(move || {
         let heads = layers.iter_mut().filter_map(Peekable::peek);
-        let first = heads.map(|(place, _)| place).min()?.clone();
+        let first = heads.map(|(position, _)| position).min()?.clone();
         let mut here = layers
             .iter_mut()
-            .filter_map(|layer| layer.next_if(|(place, _)| *place == first));
+            .filter_map(|layer| layer.next_if(|(position, _)| *position == first));
         let found = here.next();
         here.for_each(drop);
         found

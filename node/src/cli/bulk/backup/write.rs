@@ -87,10 +87,10 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             && !next.key().key.is_empty()
         {
             writer.last = next.key();
-            let last = writer.place(next.key());
+            let last = writer.position(next.key());
             while writer
                 .earlier
-                .next_if(|(place, _)| *place <= last)
+                .next_if(|(position, _)| *position <= last)
                 .is_some()
             {}
         }
@@ -105,9 +105,9 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         &mut self.manifest.buckets[last]
     }
 
-    fn place(&mut self, key: Name) -> KeyPosition {
+    fn position(&mut self, key: Name) -> KeyPosition {
         let bucket = self.part().settings.name.clone();
-        self.manifest.place(&bucket, key)
+        self.manifest.position(&bucket, key)
     }
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
@@ -117,9 +117,9 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         self.part().read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
         for (key, outline) in page.outlines {
-            let place = self.place(key.clone());
-            self.delete_before(Some(&place))?;
-            let known = self.earlier.next_if(|(there, _)| *there == place);
+            let position = self.position(key.clone());
+            self.delete_before(Some(&position))?;
+            let known = self.earlier.next_if(|(there, _)| *there == position);
             if let Some(record) = records.next_if(|record| record.key == key) {
                 let line = record.to_line();
                 let hash = xxh3_64(&line);
@@ -148,9 +148,9 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
     }
 
     /// Writes a deletion marker for each key that the base backup has, but the bucket no longer
-    /// lists. Covers the keys before `place`, or all remaining keys if `place` is `None`.
-    fn delete_before(&mut self, place: Option<&KeyPosition>) -> Result<(), Failure> {
-        let before = |there: &KeyPosition| place.is_none_or(|place| there < place);
+    /// lists. Covers the keys before `position`, or all remaining keys if `position` is `None`.
+    fn delete_before(&mut self, position: Option<&KeyPosition>) -> Result<(), Failure> {
+        let before = |there: &KeyPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
             let is_there = self.part().unreadable.contains(&encode_name(&key));
             if known.hash != DELETED && !is_there {

@@ -262,11 +262,11 @@ impl LineReader {
                 }
                 Err(error) => Err(error.to_string()),
             };
-            let place = table.position();
-            read.store(place.byte(), Ordering::Relaxed);
+            let position = table.position();
+            read.store(position.byte(), Ordering::Relaxed);
             let number = row
                 .position()
-                .map_or_else(|| place.line(), csv::Position::line);
+                .map_or_else(|| position.line(), csv::Position::line);
             let parsed = match parsed {
                 Ok((key, value)) => Ok(ImportLine { number, key, value }),
                 Err(message) => Err(BadLine { number, message }),

@@ -130,11 +130,11 @@ impl ImportWorker {
             if nth > 0 && result.is_ok() {
                 self.tally.replaced();
             }
-            self.note(&line, result)?;
+            self.record_result(&line, result)?;
         }
         for (_, (line, nth)) in std::mem::take(&mut self.later) {
             let result = self.replace(&line, nth).await;
-            self.note(&line, result.map(|()| true))?;
+            self.record_result(&line, result.map(|()| true))?;
         }
         Ok(())
     }
@@ -151,7 +151,11 @@ impl ImportWorker {
 
     /// Counts an input line as imported or failed. `Ok(false)` means that it was postponed to the end
     /// of the import.
-    fn note(&self, line: &ImportLine, result: Result<bool, Failure>) -> Result<(), Failure> {
+    fn record_result(
+        &self,
+        line: &ImportLine,
+        result: Result<bool, Failure>,
+    ) -> Result<(), Failure> {
         match result {
             Ok(true) => self.tally.done(1),
             Ok(false) => {}

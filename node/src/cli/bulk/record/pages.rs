@@ -136,7 +136,8 @@ impl<'a> Pages<'a> {
 
     /// Takes these keys instead of a listing.
     pub(crate) fn listed(mut self, known: Box<KnownKeys<'a>>) -> Self {
-        (self.keys, self.known) = (None, Some(known));
+        self.keys = None;
+        self.known = Some(known);
         self
     }
 

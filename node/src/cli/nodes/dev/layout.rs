@@ -122,7 +122,7 @@ impl DevShape {
     }
 
     /// Returns these options, with the missing ones taken from an existing dev cluster.
-    pub(super) fn or_as(&self, nodes: &[DevNode]) -> Self {
+    pub(super) fn with_defaults_from(&self, nodes: &[DevNode]) -> Self {
         let first = &nodes[0];
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
@@ -162,8 +162,9 @@ impl DevShape {
 
     fn site(&self, number: u16) -> &str {
         let sites = self.sites.iter().flat_map(SiteCounts::iter);
-        let mut places = sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
-        places.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
+        let mut node_sites =
+            sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
+        node_sites.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
     }
 
     fn zone(&self, number: u16) -> String {
@@ -417,7 +418,7 @@ impl DevDirectory {
     }
 
     /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
-    pub(super) fn take_back(&self, node: &DevNode) -> Result<(), Failure> {
+    pub(super) fn undo_add(&self, node: &DevNode) -> Result<(), Failure> {
         fs::remove_dir_all(node.home())?;
         // The node may have been the only one of its site. Any other profile is written again.
         let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));

@@ -31,7 +31,7 @@ pub(super) enum DevCommand {
     /// Stop all nodes.
     #[command(after_help = examples(&["dev stop"]))]
     Stop,
-    /// Start one more node, which joins the cluster and waits for a place in its ring.
+    /// Start one more node, which joins the cluster and waits to enter its ring.
     #[command(after_help = examples(&["dev add", "dev add --site us"]))]
     Add {
         /// The node's site, which may be a new one: that of n1 if not given.

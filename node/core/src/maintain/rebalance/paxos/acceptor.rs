@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{
     message::paxos::{Ballot, Vote},
-    storage::fact::Format,
+    storage::metadata::Format,
 };
 
 const FORMAT: Format = Format {

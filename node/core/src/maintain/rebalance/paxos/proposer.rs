@@ -13,7 +13,7 @@ use crate::message::paxos::{Ballot, Vote};
 
 /// The proposer's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum ProposerStep {
     /// Wait for more answers.
     Wait,
     /// Send the value to all voters.
@@ -21,7 +21,7 @@ pub(crate) enum Turn {
     /// The value is chosen.
     Chosen(Bytes),
     /// A voter has promised a higher ballot: begin a new ballot after a pause.
-    Beaten,
+    Preempted,
 }
 
 #[derive(Debug)]
@@ -101,21 +101,21 @@ impl Proposer {
     }
 
     /// Handles a voter's answer.
-    pub(crate) fn vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> Turn {
+    pub(crate) fn vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> ProposerStep {
         if ballot != self.ballot || !self.voters.contains(&from) {
-            return Turn::Wait;
+            return ProposerStep::Wait;
         }
         let quorum = self.quorum;
         match (vote, &mut self.step) {
             (Vote::Refused(other), BallotStep::Preparing(_) | BallotStep::Proposing(..)) => {
                 self.beat = self.beat.max(other.round_to_beat());
                 self.step = BallotStep::Over;
-                Turn::Beaten
+                ProposerStep::Preempted
             }
             (Vote::Promise(accepted), BallotStep::Preparing(promises)) => {
                 promises.insert(from, accepted);
                 if promises.len() < quorum {
-                    return Turn::Wait;
+                    return ProposerStep::Wait;
                 }
                 // A value that was accepted earlier may have been chosen already, so it replaces
                 // our own.
@@ -123,18 +123,18 @@ impl Proposer {
                 let earlier = earlier.max_by_key(|(ballot, _)| *ballot);
                 let value = earlier.map_or_else(|| self.wanted.clone(), |(_, v)| v.clone());
                 self.step = BallotStep::Proposing(value.clone(), BTreeSet::new());
-                Turn::Propose(self.ballot, value)
+                ProposerStep::Propose(self.ballot, value)
             }
             (Vote::Accepted, BallotStep::Proposing(value, accepted)) => {
                 accepted.insert(from);
                 if accepted.len() < quorum {
-                    return Turn::Wait;
+                    return ProposerStep::Wait;
                 }
                 let value = value.clone();
                 self.step = BallotStep::Over;
-                Turn::Chosen(value)
+                ProposerStep::Chosen(value)
             }
-            (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => Turn::Wait,
+            (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => ProposerStep::Wait,
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-use super::{Acceptor, Proposer, Turn};
+use super::{Acceptor, Proposer, ProposerStep};
 use crate::message::paxos::{Ballot, Vote};
 
 #[derive(Clone, Debug)]
@@ -160,7 +160,7 @@ impl World {
                     return;
                 };
                 match proposer.vote(from, ballot, vote) {
-                    Turn::Propose(ballot, value) => {
+                    ProposerStep::Propose(ballot, value) => {
                         let entry = (value.clone(), BTreeSet::new());
                         self.accepts.insert(ballot, entry);
                         for voter in 0..3 {
@@ -168,10 +168,10 @@ impl World {
                             self.said.push((voter, said));
                         }
                     }
-                    Turn::Chosen(value) => {
+                    ProposerStep::Chosen(value) => {
                         assert!(self.chosen.contains(&value), "learned what was not chosen");
                     }
-                    Turn::Wait | Turn::Beaten => {}
+                    ProposerStep::Wait | ProposerStep::Preempted => {}
                 }
             }
         }

@@ -55,7 +55,7 @@ pub(super) fn sums(
     placement: Placement,
     branches: &[Branch],
 ) -> TreeMessage {
-    let domain = trees.layout.domain((from, placement));
+    let domain = trees.layout.shared_leaves((from, placement));
     let trie = trees.forest.trie(placement);
     let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
     let differing = branches
@@ -88,7 +88,7 @@ impl PendingAnswer {
         range: KeyRange,
         wanted: Wanted,
     ) -> Option<Self> {
-        let domain = trees.layout.domain((from, placement));
+        let domain = trees.layout.shared_leaves((from, placement));
         let ours = |leaf: &u32| {
             let at = domain.partition_point(|span| span.end <= *leaf);
             domain.get(at).is_some_and(|span| span.first <= *leaf)
@@ -150,7 +150,7 @@ impl PendingAnswer {
             if gc_epoch < cx.replica.gc_epoch(record_key.token) {
                 cx.send_gc_epoch(from, record_key.token);
             }
-            if !cx.cluster.belongs_here(&record_key) {
+            if !cx.cluster.is_owned_here(&record_key) {
                 // The ring has changed since the comparison began. Do not bring back a record that
                 // this node has given up.
                 failed += 1;
@@ -172,8 +172,7 @@ impl PendingAnswer {
         }
     }
 
-    /// Records the result of reading or merging one record for this answer. `gc_epoch` is the current GC
-    /// epoch.
+    /// Records the result of reading or merging one record for this answer.
     pub(super) fn done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
         match &mut self.making {
             PendingWork::Pull {

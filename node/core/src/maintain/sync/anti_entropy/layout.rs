@@ -49,12 +49,12 @@ impl Layout {
     }
 
     /// Returns the Merkle leaves to compare with a peer. Empty if the two nodes share no partition.
-    pub(super) fn domain(&self, pair: PairKey) -> &[Span] {
+    pub(super) fn shared_leaves(&self, pair: PairKey) -> &[Span] {
         self.domains.get(&pair).map_or(&[], Vec::as_slice)
     }
 }
 
-/// Returns the portions of the comparisons with a peer. Both nodes come to the same.
+/// Returns the batch sizes for comparisons with a peer. Both nodes compute the same sizes.
 pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
     if !cluster.is_in_remote_site(peer) {
         return BatchLimits::NEAR;

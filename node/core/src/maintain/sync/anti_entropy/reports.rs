@@ -41,7 +41,7 @@ impl AntiEntropy {
     /// The state of synchronisation with each peer.
     pub(crate) fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
         let report = |((peer, placement), pair): (&PairKey, &Pair)| {
-            let domain = self.layout.domain((*peer, *placement));
+            let domain = self.layout.shared_leaves((*peer, *placement));
             let trie = self.forest.trie(*placement);
             let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
             PairReport {
@@ -60,8 +60,8 @@ impl AntiEntropy {
         self.pairs.iter().map(report).collect()
     }
 
-    /// Records that a comparison has agreed, which a peer in another site has led. During a network
-    /// partition, each side must know this by itself.
+    /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
+    /// During a network partition, each side must know this by itself.
     pub(super) fn agreed(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started);

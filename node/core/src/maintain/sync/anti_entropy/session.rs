@@ -43,8 +43,8 @@ use crate::{
 
 /// Maximum number of passes (compare from the root down, then repair) in one session.
 const PASSES_MAX: u8 = 4;
-/// The most time that one read adds to the rest of a leaf. A longer read has hung, which says nothing about
-/// the cost of the next walk, and must not delay a repair by a multiple of the hang.
+/// The most time that one read adds to the backoff of a leaf. A longer read has hung, which says nothing
+/// about the cost of the next walk, and must not delay a repair by a multiple of the hang.
 const READ_COUNTED_MAX: Duration = Duration::from_millis(100);
 /// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
@@ -81,7 +81,7 @@ struct RecordSizes {
 }
 
 impl RecordSizes {
-    const fn note(&mut self, record: &Bytes) {
+    const fn record(&mut self, record: &Bytes) {
         self.count += 1;
         self.bytes = self.bytes.saturating_add(record.len());
     }
@@ -94,7 +94,7 @@ impl RecordSizes {
 }
 
 #[derive(Debug)]
-struct OpenQuestion {
+struct PendingRequest {
     rpc: RpcId,
     message: TreeMessage,
     sent: Instant,
@@ -180,7 +180,7 @@ pub(super) struct Session {
     doubtful: Vec<u32>,
     phase: SessionPhase,
     own_scan: Option<(Ticket, Instant, LeafScan)>,
-    asked: Option<OpenQuestion>,
+    asked: Option<PendingRequest>,
     /// The session pauses until this instant, so that it does not slow down client requests.
     paused_until: Instant,
     moved_in_pass: bool,
@@ -299,7 +299,7 @@ impl Session {
         }
         let from = self.work.len().saturating_sub(batch_limits.branches);
         let trie = trees.forest.trie(self.placement);
-        let domain = trees.layout.domain((self.peer, self.placement));
+        let domain = trees.layout.shared_leaves((self.peer, self.placement));
         let branches = self.work.drain(from..).map(|prefix| Branch {
             prefix,
             sum: trie.map_or(0, |trie| trie.sum_within(prefix, domain)),
@@ -443,7 +443,7 @@ impl Session {
                 let blind = scan.blind;
                 if let Some(theirs) = theirs.take() {
                     let until = range.until.take();
-                    self.settle(
+                    self.compare_keys(
                         until,
                         [
                             Listing {
@@ -481,7 +481,7 @@ impl Session {
 
     /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
     /// them. Decides which records to pull and to push.
-    fn settle(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
+    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
         let Some(batch) = &mut self.batch else {
             return;
         };
@@ -564,7 +564,7 @@ impl Session {
     fn ask(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
         let rpc = cx.out.new_handle().rpc();
         let now = cx.now.mono;
-        self.asked = Some(OpenQuestion {
+        self.asked = Some(PendingRequest {
             rpc,
             message: message.clone(),
             sent: now,
@@ -662,7 +662,7 @@ impl Session {
     fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> SessionStatus {
         let empty = Trie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
-        let domain = trees.layout.domain((self.peer, self.placement));
+        let domain = trees.layout.shared_leaves((self.peer, self.placement));
         for part in differing {
             if part.prefix.is_leaf() {
                 continue;
@@ -706,8 +706,8 @@ impl Session {
                 self.tally.behind = self.tally.behind.saturating_sub(1);
                 continue;
             };
-            self.sizes.note(&bytes);
-            let mine = cx.cluster.belongs_here(&record_key);
+            self.sizes.record(&bytes);
+            let mine = cx.cluster.is_owned_here(&record_key);
             let decoded = format::decode(&record_key, &bytes).ok();
             let Some(record) = decoded.filter(|_| mine) else {
                 self.failed_keys += 1;
@@ -749,7 +749,7 @@ impl Session {
                 self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }
             Done::Read(Held::Present(stored)) => {
-                self.sizes.note(&stored.bytes);
+                self.sizes.record(&stored.bytes);
                 if *batch_bytes >= self.batch_limits.batch_bytes {
                     // Records that were read beside this one have filled the batch.
                     return pushes.push_front(record_key.clone());

@@ -386,7 +386,8 @@ impl Forest {
             return None;
         }
         if let Some(scan) = &mut self.scan {
-            (scan.ticket, scan.is_paused) = (ticket, false);
+            scan.ticket = ticket;
+            scan.is_paused = false;
             return Some(page(ticket, scan.start.clone(), scan.span));
         }
         let all = |first| Span { first, end: LEAVES };
@@ -567,7 +568,8 @@ impl Forest {
                 *sum = sum.wrapping_add(hash);
             }
         }
-        (scan.passed, scan.is_paused) = (Some((last, sums)), true);
+        scan.passed = Some((last, sums));
+        scan.is_paused = true;
     }
 
     /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
@@ -599,7 +601,7 @@ impl Forest {
             self.tries.entry(*placement).or_default();
         }
         if let Some(leaf) = blind {
-            let hash = self.hasher.doubt_of_leaf(leaf);
+            let hash = self.hasher.unreadable_leaf(leaf);
             for placement in self.tries.keys() {
                 let leaves = sums.entry(*placement).or_default();
                 let sum = leaves.entry(leaf).or_default();

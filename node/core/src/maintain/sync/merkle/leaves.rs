@@ -20,7 +20,7 @@ use crate::{
 
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
-/// A page that covers several leaves is worth this many records between them, for each leaf.
+/// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
 const BETWEEN_MAX: usize = 4;
 /// The leader of a comparison sums up about this many bytes of records for one request.
 const SUMMED_BYTES: usize = 16 << 20;
@@ -160,9 +160,12 @@ impl LeafScan {
         let Ok(items) = items else {
             // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
             if self.covered().len() == 1 {
-                (self.blind, self.at, self.resumed) = (true, self.at + 1, None);
+                self.blind = true;
+                self.at += 1;
+                self.resumed = None;
             }
-            (self.width, self.width_max) = (1, 1);
+            self.width = 1;
+            self.width_max = 1;
             return self.page(ticket);
         };
         let mut between = 0;
@@ -182,7 +185,8 @@ impl LeafScan {
             Some((Ok(finished), key)) => (finished, Some(successor(key))),
             Some((Err(finished), _)) => (finished, None),
         };
-        (self.at, self.resumed) = (self.at + finished, resumed);
+        self.at = self.at + finished;
+        self.resumed = resumed;
         if between > BETWEEN_MAX * finished {
             self.width_max = self.width.div_ceil(2);
         }
@@ -435,7 +439,8 @@ mod tests {
                 [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
             let page = store[start..end].iter().take(bounds.items_max);
             let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
-            (commands, records) = (commands + 1, records + page.len());
+            commands = commands + 1;
+            records = records + page.len();
             let more = start + page.len() < end;
             let is_damaged = (bounds.start..bounds.end).contains(&edge(damaged));
             let items = if is_damaged {

@@ -58,7 +58,8 @@ fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
     let mut a = minter(1);
     let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
-        (write.stamp, write.repeated) = (Some(Stamp::at_ms(at_ms)), true);
+        write.stamp = Some(Stamp::at_ms(at_ms));
+        write.repeated = true;
         coordinated(local, &mut a, write)
     };
     let winner = stamped(None, 1, NOW_MS);

@@ -58,7 +58,7 @@ fn forged(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
 fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
     use ErrorCode::{InvalidArgument, Resync, Unavailable};
     type Forgery = fn(&mut FeedCursor);
-    fn strangers(cursor: &mut FeedCursor, count: usize) {
+    fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
         let log = cursor.logs[0].clone();
         cursor.logs.extend((2..).take(count).map(|number| Followed {
             node: node(number),
@@ -71,8 +71,8 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
         (|it| it.logs.clear(), Ok(true)),
         (|it| it.logs[0].directory = Some(7), Ok(true)),
         (|it| it.logs[0].listing = Some("no key".into()), Ok(true)),
-        (|it| strangers(it, 5), Ok(true)),
-        (|it| strangers(it, MEMBERS_MAX), Err(InvalidArgument)),
+        (|it| add_unknown_logs(it, 5), Ok(true)),
+        (|it| add_unknown_logs(it, MEMBERS_MAX), Err(InvalidArgument)),
         (|it| it.logs.push(it.logs[0].clone()), Err(InvalidArgument)),
         (|it| it.digests = vec![1; 100_000], Err(InvalidArgument)),
         (

@@ -34,11 +34,11 @@ impl ReadOp {
         let now = cx.now.mono;
         let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
         let up: Nodes = self.quorum.voters().filter(is_up).collect();
-        let Some(node) = cx.peers.due(&up, now) else {
+        let Some(node) = cx.peers.due_for_probe(&up, now) else {
             return;
         };
         let rpc = cx.out.new_handle().rpc();
-        cx.peers.tries(node, rpc, now);
+        cx.peers.record_probe(node, rpc, now);
         let fetch = Fetch {
             key: self.record_key.clone(),
             full_max: Some(0),
@@ -90,10 +90,10 @@ impl ReadOp {
         self.hedged_until = Some(now);
         for (node, _) in slow {
             if node != cx.cluster.me {
-                cx.peers.took_long(node, cx.limits);
+                cx.peers.record_slow_read(node, cx.limits);
             }
             if let Some(another) = self.next(cx)
-                && cx.peers.hedging.may()
+                && cx.peers.hedging.try_hedge()
             {
                 self.ask(cx, another, !self.has_full());
             }
@@ -103,7 +103,7 @@ impl ReadOp {
     fn retry(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.requests() {
-            cx.peers.silent(node, now.since(request.since));
+            cx.peers.record_timeout(node, now.since(request.since));
         }
         if !self.ask_another(cx) {
             self.ask_again(cx);
@@ -159,7 +159,7 @@ impl ReadOp {
         let usual = if node == cx.cluster.me {
             cx.limits.replica_limit_min.max(cx.limits.hedge_min)
         } else {
-            cx.peers.usual(node, cx.limits)
+            cx.peers.tail_latency(node, cx.limits)
         };
         Some(cx.now.mono + usual)
     }
@@ -171,7 +171,7 @@ impl ReadOp {
             let elapsed = cx.now.mono.since(request.since);
             cx.peers.answered(node, elapsed);
             if self.hedges().any(|(unhedged, _)| unhedged == node) {
-                cx.peers.was_quick(node, elapsed, cx.limits);
+                cx.peers.record_fast_read(node, elapsed, cx.limits);
             }
         }
     }

@@ -177,7 +177,7 @@ impl Forest {
         // that it never compares as equal.
         let mut next = self.unread.next(0);
         while let Some(leaf) = next {
-            let sum = self.hasher.doubt_of_leaf(leaf);
+            let sum = self.hasher.unreadable_leaf(leaf);
             for placement in catalogue.placements() {
                 self.tries.entry(placement).or_default().set(leaf, sum);
             }

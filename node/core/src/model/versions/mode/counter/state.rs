@@ -310,13 +310,13 @@ impl Counter {
     /// Merges the state of another replica into this one.
     pub fn merge(&mut self, other: &Self) {
         // Both states have linked their own lists and duplicates. Only what is new here needs that again.
-        let mut news = BTreeSet::new();
+        let mut added = BTreeSet::new();
         for (actor, theirs) in &other.shards {
             let ours = self.shards.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
             if ours.now.n < theirs.now.n {
                 let listed = theirs.listed.iter().filter(|listed| ours.now.n < listed.n);
-                news.extend(listed.map(|listed| listed.increment));
+                added.extend(listed.map(|listed| listed.increment));
                 *ours = theirs.clone();
             }
             ours.deleted = deleted;
@@ -324,7 +324,7 @@ impl Counter {
         for (increment, theirs) in &other.duplicates {
             if self.duplicates.get(increment) != Some(theirs) {
                 self.duplicates.entry(*increment).or_default().join(theirs);
-                news.insert(*increment);
+                added.insert(*increment);
             }
         }
         if self.base.round < other.base.round {
@@ -333,7 +333,7 @@ impl Counter {
         for actor in &self.base.names {
             self.shards.remove(actor);
         }
-        self.link(&news);
+        self.link(&added);
         self.duplicates
             .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
         self.voted = self.voted.max(other.voted);

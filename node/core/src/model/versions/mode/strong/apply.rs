@@ -275,7 +275,8 @@ impl NextState {
         }
         let outcome = match self.result(command) {
             Ok((value, number)) => {
-                (self.op, self.request_hash) = (command.op, command.request_hash);
+                self.op = command.op;
+                self.request_hash = command.request_hash;
                 let expires = if command.keeps_expiry && self.value.is_some() {
                     self.expires_at_ms
                 } else {

@@ -1,8 +1,8 @@
-//! Frames the small records (*facts*) that a node stores about itself: magic, version, body, checksum.
+//! Frames the small records that a node stores about itself: magic, version, body, checksum.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// The magic bytes and format version of one kind of metadata record (*fact*) that a node stores.
+/// The magic bytes and format version of one kind of metadata record that a node stores.
 #[derive(Debug)]
 pub(crate) struct Format {
     pub(crate) magic: [u8; 4],
@@ -12,7 +12,7 @@ pub(crate) struct Format {
 
 /// Why a stored metadata record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BadFact {
+pub(crate) enum BadMetadata {
     Damaged,
     /// A later release wrote the record, in this format version.
     Newer(u16),
@@ -28,17 +28,17 @@ impl Format {
     }
 
     /// Checks the magic, version and checksum of a metadata record, and returns its body.
-    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], BadFact> {
+    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], BadMetadata> {
         let split = |bytes: &'a [u8]| {
             let (version, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
             Some((u16::from_le_bytes(*version), body))
         };
         // Check the version before the checksum: a later release may use another checksum.
         match split(bytes) {
-            Some((version, _)) if version > self.version => Err(BadFact::Newer(version)),
+            Some((version, _)) if version > self.version => Err(BadMetadata::Newer(version)),
             _ => match checked(bytes).and_then(split) {
                 Some((version, body)) if version == self.version => Ok(body),
-                Some(_) | None => Err(BadFact::Damaged),
+                Some(_) | None => Err(BadMetadata::Damaged),
             },
         }
     }
@@ -68,13 +68,13 @@ mod tests {
         };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
         assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
-        assert_eq!(format(3).decode(&bytes), Err(BadFact::Damaged));
-        assert_eq!(format(1).decode(&bytes), Err(BadFact::Newer(2)));
+        assert_eq!(format(3).decode(&bytes), Err(BadMetadata::Damaged));
+        assert_eq!(format(1).decode(&bytes), Err(BadMetadata::Newer(2)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
             assert!(format(2).decode(&flipped).is_err());
-            assert_eq!(format(2).decode(&bytes[..at]), Err(BadFact::Damaged));
+            assert_eq!(format(2).decode(&bytes[..at]), Err(BadMetadata::Damaged));
         }
     }
 }
