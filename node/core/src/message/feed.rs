@@ -25,6 +25,9 @@ pub struct Interest {
     pub first: u64,
     /// The last token, included.
     pub last: u64,
+    /// Narrows a watch to the record whose name has this hash. The items of a collection share one token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub item: Option<u64>,
 }
 
 impl Interest {

@@ -99,7 +99,7 @@ fn range_reads() -> Vec<Message> {
         bucket,
         first: 2,
         last: 3,
-    };
+    item: None };
     let kinds = [
         RangeKind::Keys {
             bucket,

@@ -23,7 +23,7 @@ use quorate_wire::{
 
 use super::{
     page::{acquire_permit, end_of_waiting, queued_too_long},
-    watchers::{RENEWAL_INTERVAL, is_notification},
+    watchers::{RENEWAL_INTERVAL, is_notification, item_hash},
 };
 use crate::{
     effect::notice::Notice,
@@ -46,8 +46,8 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The longest pause between two reads. The items of a key share their watchers, so a busy collection
-/// notifies them all the time.
+/// The longest pause between two reads. A waiter for a page watches its whole collection, so a busy one
+/// notifies it all the time.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
 const LONG_WAIT_MS_MAX: u32 = 60_000;
@@ -224,6 +224,7 @@ impl WaitOp {
             bucket: self.record_key.bucket,
             first: self.record_key.token,
             last: self.record_key.token,
+item: matches!(self.watched, Watched::Key { .. }).then(|| item_hash(&self.record_key)),
         };
         self.watches.ask_all(cx, owners, &request(interest));
     }

@@ -1,10 +1,11 @@
 //! The operations of any node that want to hear of the next change on this node's disk.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, iter, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::feed::WAIT_MS_MAX;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     message::{
@@ -16,7 +17,7 @@ use crate::{
         context::Cx,
         operation::{Reply, ReplyBody},
     },
-    storage::{BucketId, feed::state_digest},
+    storage::{BucketId, RecordKey, feed::state_digest},
 };
 
 /// An operation that waits longer than this renews its watchers.
@@ -24,12 +25,39 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX 
 /// A renewal may be a second late.
 const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
-/// The bucket, the token unless a range is wanted, and the operation that watches.
-type WatcherKey = (BucketId, Option<u64>, NodeId, OpHandle);
+/// Orders the watchers so that a write visits only those that it concerns. Among ranges of one width, those
+/// that include a token are neighbours. Widths are few: zero for keys, and those of the parts of a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WatcherKey {
+    bucket: BucketId,
+    /// The last token minus the first.
+    width: u64,
+    item: Option<u64>,
+    first: u64,
+    node: NodeId,
+    operation: OpHandle,
+}
 
-fn key_of(from: NodeId, id: RpcId, interest: Interest) -> WatcherKey {
-    let token = (interest.first == interest.last).then_some(interest.first);
-    (interest.bucket, token, from, OpHandle::of(id))
+impl WatcherKey {
+    fn new(node: NodeId, id: RpcId, interest: Interest) -> Self {
+        Self {
+            bucket: interest.bucket,
+            width: interest.last.saturating_sub(interest.first),
+            item: interest.item,
+            first: interest.first,
+            node,
+            operation: OpHandle::of(id),
+        }
+    }
+
+    const fn lowest(bucket: BucketId, width: u64) -> Self {
+        Self { bucket, width, item: None, first: 0, node: NodeId::new(0), operation: OpHandle(0) }
+    }
+}
+
+/// Returns a record's value of [`Interest::item`]. A collision only causes a needless read.
+pub(super) fn item_hash(key: &RecordKey) -> u64 {
+    xxh3_64(&key.key)
 }
 
 /// True if a message to an operation is no reply, but the notification that follows one.
@@ -40,18 +68,20 @@ pub(super) const fn is_notification(reply: &Reply) -> bool {
 #[derive(Debug)]
 struct Watcher {
     id: RpcId,
-    interest: Interest,
     until: Instant,
 }
 
 /// Watchers live in memory, notify once, and end soon. So a lost notification costs seconds, and nothing
 /// else.
 #[derive(Debug, Default)]
-pub(crate) struct Watchers(BTreeMap<WatcherKey, Watcher>);
+pub(crate) struct Watchers {
+all: BTreeMap<WatcherKey, Watcher>,
+by_expiry: BTreeSet<(Instant, WatcherKey)>,
+}
 
 impl Watchers {
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     /// Begins or renews a watch, and replies.
@@ -77,62 +107,122 @@ impl Watchers {
 
     /// Adds a watcher, in place of an earlier one of its operation. False if there are too many.
     pub(crate) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
-        let key = key_of(from, id, interest);
-        let until = cx.now.mono + LIFETIME;
-        let has_room = self.len() < cx.limits.watchers_max || self.0.contains_key(&key);
+        let key = WatcherKey::new(from, id, interest);
+        let has_room = self.len() < cx.limits.watchers_max || self.all.contains_key(&key);
         if has_room {
-            self.0.insert(
-                key,
-                Watcher {
-                    id,
-                    interest,
-                    until,
-                },
-            );
+            self.insert(cx.now.mono, key, id);
         }
         has_room
     }
 
     /// Prolongs a watcher. False if there is none, so that a change may have gone unheard.
     fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: Interest) -> bool {
-        let watcher = self.0.get_mut(&key_of(from, id, interest));
-        let Some(watcher) = watcher.filter(|watcher| watcher.id == id) else {
+        let key = WatcherKey::new(from, id, interest);
+        if self.all.get(&key).is_none_or(|watcher| watcher.id != id) {
             return false;
-        };
-        watcher.until = now + LIFETIME;
+        }
+        self.insert(now, key, id);
         true
+    }
+
+    fn insert(&mut self, now: Instant, key: WatcherKey, id: RpcId) {
+        let until = now + LIFETIME;
+        if let Some(old) = self.all.insert(key, Watcher { id, until }) {
+            self.by_expiry.remove(&(old.until, key));
+        }
+        self.by_expiry.insert((until, key));
     }
 
     /// Notifies the watchers of a record that the store has written.
     pub(crate) fn changed(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
-        let key = &change.location.key;
-        let mut hearing = Vec::new();
-        for token in [None, Some(key.token)] {
-            let watchers = self
-                .0
-                .range((key.bucket, token, NodeId::new(0), OpHandle(0))..);
-            let watchers = watchers.take_while(|(at, _)| (at.0, at.1) == (key.bucket, token));
-            hearing.extend(
-                watchers
-                    .filter(|(_, one)| one.interest.covers(key.token))
-                    .map(|(at, _)| *at),
-            );
-        }
-        if hearing.is_empty()
-            || state_digest(key, change.old.version_set())
-                == state_digest(key, change.new.version_set())
+        let record = &change.location.key;
+        let mut watchers = self.of(record).peekable();
+        if watchers.peek().is_none()
+            || state_digest(record, change.old.version_set()) == state_digest(record, change.new.version_set())
         {
             return;
         }
-        for at @ (_, _, node, _) in hearing {
-            if let Some(Watcher { id, .. }) = self.0.remove(&at) {
-                cx.out.send(node, Class::Data, Message::Notify { id });
+        for key in watchers.collect::<Vec<_>>() {
+            if let Some(Watcher { id, until }) = self.all.remove(&key) {
+                self.by_expiry.remove(&(until, key));
+                cx.out.send(key.node, Class::Data, Message::Notify { id });
             }
         }
     }
 
-    /// Forgets the watchers whose requests have ended.
+    /// Returns the watchers of a record, without visiting any other.
+    fn of(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
+        let ranges = self.widths(record.bucket).flat_map(move |width| {
+            [None, Some(item_hash(record))].map(|item| {
+                let start = WatcherKey { item, first: record.token.saturating_sub(width), ..WatcherKey::lowest(record.bucket, width) };
+                let end = WatcherKey { first: record.token, node: NodeId::new(u64::MAX), operation: OpHandle(u64::MAX), ..start };
+                start..=end
+            })
+        });
+        ranges.flat_map(|range| self.all.range(range)).map(|(key, _)| *key)
+    }
+
+    /// Returns the distinct widths of a bucket's watchers.
+    fn widths(&self, bucket: BucketId) -> impl Iterator<Item = u64> {
+        let at_least = move |width| {
+            let (key, _) = self.all.range(WatcherKey::lowest(bucket, width)..).next()?;
+            (key.bucket == bucket).then_some(key.width)
+        };
+        iter::successors(at_least(0), move |width| at_least(width.checked_add(1)?))
+    }
+
+    /// Forgets the watchers that were not renewed.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, watcher| now < watcher.until);
+        while let Some(&(until, key)) = self.by_expiry.first()
+            && until <= now
+        {
+            self.by_expiry.pop_first();
+            self.all.remove(&key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUCKET: BucketId = BucketId(1);
+
+    fn record(token: u64, name: u64) -> RecordKey {
+        RecordKey::new(token, BUCKET, name.to_string().into())
+    }
+
+    fn key(operation: u64, first: u64, last: u64, item: Option<u64>) -> WatcherKey {
+        let interest = Interest { bucket: BUCKET, first, last, item };
+        WatcherKey::new(NodeId::new(1), RpcId(operation), interest)
+    }
+
+    #[test]
+    fn a_write_visits_only_its_own_watchers_among_thousands() {
+        let item = |number| key(number, 50, 50, Some(item_hash(&record(50, number))));
+        let collection = |number| key(number, number, number, None);
+        let part = |number| key(number, 10 * number, 10 * number + 9, None);
+        let feed = key(0, 0, u64::MAX, None);
+        let mut watchers = Watchers::default();
+        for key in (0..1_000).flat_map(|number| [item(number), collection(number), part(number), feed]) {
+            watchers.insert(Instant::START, key, RpcId(0));
+        }
+        assert_eq!(watchers.widths(BUCKET).count(), 3);
+        assert_eq!(watchers.widths(BucketId(0)).count(), 0);
+        let visited = |token| watchers.of(&record(token, 7)).collect::<Vec<_>>();
+        assert_eq!(visited(50), [collection(50), item(7), part(5), feed]);
+        assert_eq!(visited(59), [collection(59), part(5), feed]);
+        assert_eq!(visited(u64::MAX), [feed]);
+    }
+
+    #[test]
+    fn only_a_renewed_watcher_outlives_its_lifetime() {
+        let [renewed, other] = [1, 2].map(|operation| key(operation, 0, 0, None));
+        let mut watchers = Watchers::default();
+        watchers.insert(Instant::START, renewed, RpcId(1));
+        watchers.insert(Instant::START, other, RpcId(2));
+        watchers.insert(Instant::START + RENEWAL_INTERVAL, renewed, RpcId(1));
+        watchers.expire(Instant::START + LIFETIME);
+        assert!(watchers.all.keys().eq([&renewed]));
     }
 }

@@ -45,7 +45,7 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
         bucket,
         first: 0,
         last: u64::MAX,
-    };
+    item: None };
     let reads = [
         listing(&fixture),
         whole(RangeKind::Items {
