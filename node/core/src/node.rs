@@ -1,11 +1,26 @@
 //! A node of the cluster: its inputs and outputs.
 //!
-//! The node does no IO, never awaits and reads no clock. The caller passes inputs together with the
-//! time, and takes outputs. `parts` says which part of the node handles an input.
+//! The node does no IO, never awaits and reads no clock. It decides no protocol either: it routes each input
+//! to one of its `parts`, and then `pump` passes on what the parts have queued for each other.
+//!
+//! | input | routed in |
+//! |---|---|
+//! | a client's request | `requests` |
+//! | a peer's message | `messages` |
+//! | a completion of the store | `completions`, and `configuration` if it has stored one |
+//! | the time | `timer` |
+//!
+//! The server runs all this under one lock. So an input finds what it concerns through an index, and does not
+//! visit the other requests, watchers or buckets. A new configuration and a loss of data do concern them all.
 
+mod completions;
+mod configuration;
 #[cfg(test)]
 pub(crate) mod fixture;
+mod messages;
 mod parts;
+mod pump;
+mod requests;
 mod timer;
 pub(crate) mod view;
 
@@ -13,35 +28,16 @@ use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Request};
 
 use crate::{
     cluster::{buckets::BadCatalogue, pending::Welcome},
-    effect::{
-        api::{HostStatus, KnownMembers, Moment, Output, RequestId},
-        event::Event,
-        notice::Notice,
-        outbox::Continuation,
-    },
-    maintain::{
-        gc::TombstoneGc,
-        hints::Hints,
-        lifecycle::{directory::Directory, gc_epochs::restore_away},
-        rebalance::change::RingChange,
-        recover::{DamageTotals, recover},
-        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
-    },
+    effect::api::{HostStatus, KnownMembers, Moment, Output, RequestId},
+    maintain::rebalance::change::RingChange,
     message::{ClientProtocol, Message, Principal, maintenance::ScrubProgress},
     node::parts::Parts,
-    runtime::{context::Shared, derived::MaintenanceSchedule, operation::Operations},
-    serve::{
-        begin::{admit, pace, refusal},
-        feed::{log::Logs, watchers::Watchers},
-        indexes::Indexes,
-        put::forward::ForwardDedup,
-        range::server::PageServer,
-    },
-    storage::{Command, Completion, gap::Gap},
+    runtime::context::Shared,
+    storage::{Completion, gap::Gap},
 };
 
 pub use crate::{
@@ -51,6 +47,13 @@ pub use crate::{
 };
 
 /// A node of the cluster.
+///
+/// The caller passes one input at a time, mostly through a `handle_*` method. After each input it calls
+/// [`poll_output`](Self::poll_output) until that returns `None`, and sets its timer to
+/// [`poll_timeout`](Self::poll_timeout).
+///
+/// The monotonic time of the inputs must never go back; their wall clock may. The store must complete writes
+/// in the order of their commands. Messages may be lost, duplicated, delayed or reordered.
 #[derive(Debug)]
 pub struct Node {
     /// The state that all parts use.
@@ -65,49 +68,21 @@ impl Node {
     ///
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
-        let shared = Shared::new(&options, now)?;
-        let identity = options.identity;
-        let stored = options.stored_ring;
-        let unfinished = stored.quarantine();
-        let config = &shared.cluster.config;
-        let parts = Parts {
-            operations: Operations::default(),
-            pages: PageServer::default(),
-            indexes: Indexes::new(stored.indexes.as_ref()),
-            derived_schedule: MaintenanceSchedule::default(),
-            #[cfg(test)]
-            test_table: None,
-            logs: Logs::new(&shared.cluster, identity.starts, stored.floors.as_ref()),
-            watchers: Watchers::default(),
-            forward_dedup: ForwardDedup::default(),
-            hints: Hints::new(now.mono),
-            sync: AntiEntropy::new(&shared.cluster),
-            lags: SiteLags::new(stored.agreed.as_ref(), now.mono),
-            gc: TombstoneGc::new(now.mono),
-            directory: Directory::new(identity, now.mono),
-            rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
-            damage_totals: DamageTotals::default(),
-            compaction_wished: 0,
-            next_upkeep: now.mono + timer::UPKEEP_INTERVAL,
-            failed: false,
-        };
-        let mut node = Self { shared, parts };
-        node.parts.derived().configure(&node.shared.cx());
+        let mut shared = Shared::new(&options, now)?;
+        let unfinished = options.stored_ring.quarantine();
+        let mut parts = Parts::new(options, &shared.cluster);
+        parts.derived().configure(&shared.cx());
         if let Some(why) = unfinished {
-            node.parts
-                .directory
-                .resume_quarantine(&mut node.shared.cx(), why);
+            parts.directory.resume_quarantine(&mut shared.cx(), why);
         }
-        node.shared
+        shared
             .cluster
-            .record_staged(&mut node.shared.out, node.parts.rebalance.staged());
-        node.shared.cluster.connect_to_members(&mut node.shared.out);
-        node.parts
-            .directory
-            .count_registrations(&mut node.shared.cx());
-        node.shared.cx().lease_stamps();
-        node.pump();
-        Ok(node)
+            .record_staged(&mut shared.out, parts.rebalance.staged());
+        shared.cluster.connect_to_members(&mut shared.out);
+        parts.directory.count_registrations(&mut shared.cx());
+        shared.cx().lease_stamps();
+        parts.pump(&mut shared);
+        Ok(Self { shared, parts })
     }
 
     /// Handles a client's request. Exactly one [`Output::Reply`] follows.
@@ -119,31 +94,16 @@ impl Node {
         request: Request,
     ) {
         self.shared.cluster.now = now;
-        match admit(&self.shared.cx(), &request, self.parts.failed) {
-            Ok(bytes) => {
-                let pace = pace(&self.shared.cx(), &request);
-                let origin = self.shared.load.begin(id, bytes, pace);
-                if let Err(error) = self
-                    .parts
-                    .begin(&mut self.shared, origin, principal, request)
-                {
-                    self.shared.cx().reply(origin, Response::Error(error));
-                }
-            }
-            Err(limit) => {
-                self.shared.out.event(Event::Refused { limit });
-                let response = Response::Error(refusal(limit, &request));
-                self.shared.out.push(Output::Reply { id, response });
-            }
-        }
-        self.pump();
+        self.parts
+            .handle_request(&mut self.shared, id, principal, request);
+        self.parts.pump(&mut self.shared);
     }
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
     pub fn handle_cancel(&mut self, now: Moment, ids: &BTreeSet<RequestId>) {
         self.shared.cluster.now = now;
         self.parts.operations.cancel(&mut self.shared.cx(), ids);
-        self.pump();
+        self.parts.pump(&mut self.shared);
     }
 
     /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
@@ -163,7 +123,7 @@ impl Node {
             cluster.gossip.mark_alive(now.mono, from);
         }
         self.parts.receive(&mut self.shared, from, message);
-        self.pump();
+        self.parts.pump(&mut self.shared);
     }
 
     /// Handles the completion of a store command.
@@ -172,73 +132,15 @@ impl Node {
         if self.parts.failed {
             return;
         }
-        match completion {
-            Completion::Read { ticket, value } => {
-                if self.shared.clock.read(ticket, &value, now) {
-                    self.shared.cx().lease_stamps();
-                } else {
-                    self.shared
-                        .replica
-                        .handle_read(self.shared.out.tickets(), ticket, value);
-                }
-            }
-            Completion::Written { ticket, durable } => {
-                match self.shared.out.take_continuation(ticket) {
-                    Some(then) => self.parts.written(&mut self.shared, ticket, then),
-                    None => self.shared.replica.handle_written(
-                        self.shared.out.tickets(),
-                        ticket,
-                        durable,
-                    ),
-                }
-            }
-            Completion::Full { ticket } => {
-                self.shared.out.event(Event::Refused {
-                    limit: Limit::DiskFull,
-                });
-                let then = self.shared.out.take_continuation(ticket);
-                let cx = &mut self.shared.cx();
-                match then {
-                    Some(Continuation::Identity(identity)) => {
-                        self.parts.directory.identity_not_stored(cx, identity);
-                    }
-                    Some(Continuation::Quarantine) => {
-                        self.parts.directory.quarantine_not_written(cx)
-                    }
-                    Some(Continuation::AwayCleared(left)) => restore_away(cx, left),
-                    Some(Continuation::Stamps) => {
-                        self.shared.clock.written(ticket, false);
-                    }
-                    Some(Continuation::Derived) => self.parts.derived().refused(cx, ticket),
-                    Some(_) => {}
-                    None => {
-                        for _ in cx.replica.record_writes(ticket) {
-                            self.parts.derived().finished(cx, None);
-                        }
-                        self.shared
-                            .replica
-                            .handle_full(self.shared.out.tickets(), ticket);
-                    }
-                }
-            }
-            Completion::Scanned {
-                ticket,
-                items,
-                more,
-            } => self.parts.scanned(&mut self.shared, ticket, items, more),
-            Completion::Failed { reason, .. } => {
-                self.parts.failed = true;
-                self.shared.out.event(Event::StoreFailed { reason });
-            }
-        }
-        self.pump();
+        self.parts.handle_completion(&mut self.shared, completion);
+        self.parts.pump(&mut self.shared);
     }
 
     /// Runs everything that is due. Early calls are harmless.
     pub fn handle_timeout(&mut self, now: Moment) {
         self.shared.cluster.now = now;
         timer::fire_due(&mut self.parts, &mut self.shared);
-        self.pump();
+        self.parts.pump(&mut self.shared);
     }
 
     /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
@@ -259,95 +161,6 @@ impl Node {
             if !is_muted && !self.shared.cluster.targets_barred_node(&output) {
                 return Some(output);
             }
-        }
-    }
-
-    /// Passes queued work between the parts of the node until every queue is empty.
-    ///
-    /// The queues are not merged, because they have priorities. After each item the loop starts
-    /// again with the first queue:
-    ///
-    /// 1. Changes of records update the derived tables first, because
-    /// 2. each store command of the replica carries their new rows, such as the sum of its Merkle leaf.
-    /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
-    ///    acknowledged.
-    /// 4. Results of replica jobs become answers to peers, or
-    /// 5. notices for operations.
-    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
-    /// 7. Other events start follow-up work, such as the next transfer.
-    /// 8. Damaged records start their recovery.
-    /// 9. Gossip's messages and events leave.
-    /// 10. Queued waiters get the permits that have become free.
-    ///
-    /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
-    /// new work, and is fixed so that runs are repeatable.
-    fn pump(&mut self) {
-        loop {
-            while let Some(change) = self.shared.replica.poll_change() {
-                if change.location.is_hint() {
-                    self.parts.hints.changed(self.shared.cluster.now.mono);
-                } else {
-                    if change.repairs_damage() {
-                        self.parts.damage_totals.repaired += 1;
-                    }
-                    self.parts.watchers.changed(&mut self.shared.cx(), &change);
-                    self.parts.sync.changed(&change);
-                    self.parts
-                        .derived()
-                        .finished(&self.shared.cx(), Some(&change));
-                }
-            }
-            while let Some(mut command) = self.shared.replica.poll_command() {
-                if let Command::Write { ticket, writes } = &mut command {
-                    self.parts
-                        .derived()
-                        .stage(&mut self.shared.cx(), *ticket, writes);
-                }
-                self.shared.out.push(Output::Store(command));
-            }
-            if let Some(event) = self.shared.out.poll_urgent_event() {
-                self.parts.dispatch(&mut self.shared, event);
-            } else if let Some((caller, location, done)) = self.shared.replica.poll_done() {
-                self.parts
-                    .deliver(&mut self.shared, caller, &location, done);
-            } else if let Some((key, notice)) = self.shared.out.poll_notice() {
-                self.parts
-                    .operations
-                    .notice(&mut self.shared.cx(), key, notice);
-            } else if let Some(message) = self.shared.out.poll_loopback() {
-                let me = self.shared.cluster.me;
-                self.parts.receive(&mut self.shared, me, message);
-            } else if let Some(event) = self.shared.out.poll_internal_event() {
-                self.parts.dispatch(&mut self.shared, event);
-            } else if let Some(damage) = self.shared.replica.poll_damaged() {
-                if !damage.location().is_hint() {
-                    self.parts
-                        .sync
-                        .invalidate_leaf_of(damage.location().key.token);
-                }
-                let operations = &mut self.parts.operations;
-                let totals = &mut self.parts.damage_totals;
-                recover(&mut self.shared.cx(), operations, totals, &damage);
-            } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
-                self.parts.gossiped(&mut self.shared, output);
-            } else if let Some(key) = self.shared.wakeups.poll_granted(
-                self.shared.cluster.now.mono,
-                self.shared.cluster.limits.awake_max,
-            ) {
-                self.shared.out.notify(key, Notice::Permit);
-            } else {
-                break;
-            }
-        }
-        self.parts.operations.run_spawned(&mut self.shared.cx());
-        // Moving records into quarantine must wait for the replica's jobs, so check only once all
-        // queues are empty.
-        self.parts
-            .directory
-            .continue_quarantine(&mut self.shared.cx());
-        if !self.shared.cluster.ready && self.parts.directory.has_waited_enough(&self.shared.cx()) {
-            self.shared.cluster.ready = true;
-            self.shared.out.event(Event::Ready);
         }
     }
 
@@ -379,10 +192,10 @@ impl Node {
         if let Some(incarnations) = &known.incarnations {
             self.parts.directory.load_incarnations(incarnations);
         }
-        self.pump();
+        self.parts.pump(&mut self.shared);
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.set_own_address(out, known.own.clone());
-        self.pump();
+        self.parts.pump(&mut self.shared);
     }
 
     /// Handles the answer to a repeated request to join. `from` must have answered at an address that the
@@ -399,7 +212,7 @@ impl Node {
             &mut self.parts.directory,
             &welcome.config,
         );
-        self.pump();
+        self.parts.pump(&mut self.shared);
     }
 
     /// Records a node's request to join, and returns what that node needs to start.
@@ -415,7 +228,7 @@ impl Node {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         let welcome = self.shared.cluster.welcome(&mut self.shared.out, member)?;
-        self.pump();
+        self.parts.pump(&mut self.shared);
         Ok(welcome)
     }
 
@@ -450,7 +263,10 @@ impl Node {
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
     #[must_use]
-    pub fn view(&self) -> View<'_> {
-        self.parts.view(&self.shared)
+    pub const fn view(&self) -> View<'_> {
+        View {
+            shared: &self.shared,
+            parts: &self.parts,
+        }
     }
 }

@@ -6,14 +6,12 @@
 //! As in quinn, the set of timers is closed, and an early timeout is harmless. But the table stores no
 //! deadlines. It reads them from the parts, so that no part can forget to set or to stop its timer.
 
-use std::time::Duration;
-
 use quorate_gossip::Instant;
 
-use crate::{node::parts::Parts, runtime::context::Shared};
-
-/// The time between two runs of [`upkeep`].
-pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+use crate::{
+    node::parts::{Parts, UPKEEP_INTERVAL},
+    runtime::context::Shared,
+};
 
 struct Timer {
     /// Returns when the timer is due, or `None` while it is stopped. It runs after every input, so its cost

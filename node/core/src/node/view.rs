@@ -13,43 +13,19 @@ use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 use crate::{
     cluster::{access::AccessTable, hedging::Hedging},
     effect::api::{Gauges, Moment},
-    maintain::{
-        gc::TombstoneGc,
-        hints::Hints,
-        lifecycle::directory::Directory,
-        rebalance::change::RingChange,
-        recover::DamageTotals,
-        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
-        transfer::plan::Reason,
-    },
+    maintain::{sync::anti_entropy::AntiEntropy, transfer::plan::Reason},
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
-    runtime::{context::Shared, operation::Operations},
-    serve::{
-        admin::status,
-        feed::{log::Logs, watchers::Watchers},
-        indexes::Indexes,
-        range::{kinds::ReadPool, server::PageServer},
-    },
+    node::parts::Parts,
+    runtime::context::Shared,
+    serve::{admin::status, range::kinds::ReadPool},
     storage::{RecordKey, identity::state::Lifecycle},
 };
 
 /// A read-only view of a node's state.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    pub(crate) shared: &'a Shared,
-    pub(crate) operations: &'a Operations,
-    pub(crate) pages: &'a PageServer,
-    pub(crate) indexes: &'a Indexes,
-    pub(crate) logs: &'a Logs,
-    pub(crate) watchers: &'a Watchers,
-    pub(crate) hints: &'a Hints,
-    pub(crate) sync: &'a AntiEntropy,
-    pub(crate) lags: &'a SiteLags,
-    pub(crate) gc: &'a TombstoneGc,
-    pub(crate) directory: &'a Directory,
-    pub(crate) rebalance: &'a RingChange,
-    pub(crate) damage_totals: DamageTotals,
-    pub(crate) failed: bool,
+    pub(super) shared: &'a Shared,
+    pub(super) parts: &'a Parts,
 }
 
 impl<'a> View<'a> {
@@ -69,7 +45,7 @@ impl<'a> View<'a> {
     /// waiting for members that are down. False while it is draining.
     #[must_use]
     pub fn is_ready(self) -> bool {
-        self.shared.cluster.ready && !self.is_draining() && !self.failed
+        self.shared.cluster.ready && !self.is_draining() && !self.parts.failed
     }
 
     /// True while the process shuts down, or an operator drains the node.
@@ -125,7 +101,7 @@ impl<'a> View<'a> {
     /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
     pub fn rebuild_left(self) -> usize {
-        let progress = self.rebalance.transfers.progress(Reason::Rebuild);
+        let progress = self.parts.rebalance.transfers.progress(Reason::Rebuild);
         progress.total - progress.done
     }
 
@@ -135,7 +111,7 @@ impl<'a> View<'a> {
     pub fn is_authoritative(self) -> bool {
         let named = self.shared.cluster.config.directory(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
-        self.directory.is_accepted() && named.is_none_or(|named| named == uuid)
+        self.parts.directory.is_accepted() && named.is_none_or(|named| named == uuid)
     }
 
     /// True while only a majority of its site has accepted this process. Its answers count all the same.
@@ -147,14 +123,14 @@ impl<'a> View<'a> {
     /// The number of unanswered client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {
-        self.shared.load.requests + self.operations.forwarded()
+        self.shared.load.requests + self.parts.operations.forwarded()
     }
 
     /// True if no ring change, cleanup or quarantine is in progress on this node.
     #[must_use]
     pub fn is_settled(self) -> bool {
         let moving =
-            self.shared.cluster.config.phase != Phase::Stable || !self.rebalance.is_clean();
+            self.shared.cluster.config.phase != Phase::Stable || !self.parts.rebalance.is_clean();
         !moving && !self.shared.replica.is_quarantining()
     }
 
@@ -187,14 +163,15 @@ impl<'a> View<'a> {
     /// The progress of this node in a ring change.
     #[must_use]
     pub fn progress_of_moves(self) -> Progress {
-        self.rebalance
+        self.parts
+            .rebalance
             .progress(&self.shared.cluster, &self.shared.replica, &self.shared.out)
     }
 
     /// The bytes that transfers have received since this node started.
     #[must_use]
     pub const fn received_bytes(self) -> u64 {
-        self.rebalance.transfers.total_bytes
+        self.parts.rebalance.transfers.total_bytes
     }
 
     /// Returns the placements that buckets use.
@@ -276,8 +253,8 @@ impl<'a> View<'a> {
     /// Returns how far this node and its partners in each other site may differ.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
-        let lags = self.sync.site_lags(&self.shared.cluster);
-        self.lags.complete(
+        let lags = self.parts.sync.site_lags(&self.shared.cluster);
+        self.parts.lags.complete(
             lags,
             self.shared.clock.confirmed_ms(self.shared.cluster.now),
         )
@@ -292,26 +269,27 @@ impl<'a> View<'a> {
     /// Returns the number of damaged records that were repaired since the start.
     #[must_use]
     pub fn repaired(self) -> u64 {
-        self.damage_totals.repaired
+        self.parts.damage_totals.repaired
     }
 
     /// The state of replication between this node and each of its peers.
     #[must_use]
     pub fn pairs(self) -> Vec<PairReport> {
-        self.sync
+        self.parts
+            .sync
             .pairs(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
     /// Returns the ids of the comparisons of Merkle trees that this node leads now.
     #[must_use]
     pub fn comparisons(self) -> Vec<u64> {
-        self.sync.comparisons().collect()
+        self.parts.sync.comparisons().collect()
     }
 
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
     #[must_use]
     pub fn logs(self) -> (usize, Option<u64>) {
-        self.logs.extent()
+        self.parts.logs.extent()
     }
 
     /// Returns how many requests wait for a change, or for a page of a feed.
@@ -337,22 +315,22 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
-            self.gc.candidates.tombstones(),
-            self.gc.candidates.waiting(),
+            self.parts.gc.candidates.tombstones(),
+            self.parts.gc.candidates.waiting(),
         )
     }
 
     /// True if this node's Merkle tree covers all its stored records.
     #[must_use]
     pub fn is_tree_ready(self) -> bool {
-        self.sync.is_ready()
+        self.parts.sync.is_ready()
     }
 
     /// Checks this node's Merkle tree against all its stored records, and describes a difference.
     /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        self.sync.audit(&self.shared.cluster, objects)
+        self.parts.sync.audit(&self.shared.cluster, objects)
     }
 
     /// Checks the Merkle tree that a restart would load against all stored records, and describes a
@@ -383,7 +361,9 @@ impl<'a> View<'a> {
     pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
         let most = self.shared.replica.hints().load().1;
         (
-            self.hints.kept(&self.shared.cluster, &self.shared.replica),
+            self.parts
+                .hints
+                .kept(&self.shared.cluster, &self.shared.replica),
             most,
         )
     }
@@ -406,7 +386,7 @@ impl<'a> View<'a> {
     /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     #[must_use]
     pub fn quarantine(self) -> (u64, u64) {
-        self.directory.quarantined()
+        self.parts.directory.quarantined()
     }
 
     /// How many reads were hedged.
@@ -435,9 +415,9 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.load();
-        let postponed = self.rebalance.postponed_load();
+        let postponed = self.parts.rebalance.postponed_load();
         let hints = self.shared.replica.hints().load();
-        let inquiries = self.hints.inquiries_load();
+        let inquiries = self.parts.hints.inquiries_load();
         let mut gauges = vec![
             (
                 "requests_in_flight",
@@ -473,7 +453,7 @@ impl<'a> View<'a> {
             ),
             (
                 "listeners",
-                self.watchers.len(),
+                self.parts.watchers.len(),
                 self.shared.cluster.limits.watchers_max,
             ),
             ("ring_stash", postponed.0, postponed.1),
@@ -486,7 +466,7 @@ impl<'a> View<'a> {
             ("hint_inquiries", inquiries.0, inquiries.1),
             (
                 "recoveries",
-                self.operations.recoveries().len(),
+                self.parts.operations.recoveries().len(),
                 self.shared.cluster.limits.recoveries_max,
             ),
             (
@@ -495,27 +475,27 @@ impl<'a> View<'a> {
                 self.shared.cluster.limits.damages_max,
             ),
         ];
-        let (tasks, tasks_max) = self.gc.voter.load();
+        let (tasks, tasks_max) = self.parts.gc.voter.load();
         gauges.push(("gc_tasks", tasks, tasks_max));
-        let waiting = self.gc.candidates.waiting();
+        let waiting = self.parts.gc.candidates.waiting();
         gauges.push(("gc_waiting", waiting, crate::maintain::gc::WAITING_MAX));
         for (pool, name) in ReadPool::ALL {
             gauges.push((
                 name,
-                self.pages.reading(pool),
+                self.parts.pages.reading(pool),
                 pool.max(&self.shared.cluster.limits),
             ));
         }
-        gauges.extend(self.sync.load());
+        gauges.extend(self.parts.sync.load());
         gauges
     }
 
     /// This node's own status.
     #[must_use]
     pub fn status(self) -> NodeStatus {
-        let corrupt = self.damage_totals.found;
-        let repaired = self.damage_totals.repaired;
-        let (behind_keys, oldest) = self.sync.behind();
+        let corrupt = self.parts.damage_totals.found;
+        let repaired = self.parts.damage_totals.repaired;
+        let (behind_keys, oldest) = self.parts.sync.behind();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
             id: Some(self.shared.replica.identity().uuid.to_string()),
@@ -526,10 +506,11 @@ impl<'a> View<'a> {
             repaired,
             gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
+                .parts
                 .sync
                 .scrubbed()
                 .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
-            quarantine: self.directory.quarantined().0,
+            quarantine: self.parts.directory.quarantined().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
             disk_low: self.shared.cluster.host_status.low_space(),
             unreachable: self.shared.cluster.host_status.unreachable.clone(),
@@ -552,7 +533,7 @@ impl<'a> View<'a> {
                 || self.is_rebuilding(),
             behind_keys,
             site_lags: self.site_lags(),
-            building: self.indexes.building(&self.shared.cluster),
+            building: self.parts.indexes.building(&self.shared.cluster),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.name(peer), ago.as_secs())

@@ -99,7 +99,8 @@ fn range_reads() -> Vec<Message> {
         bucket,
         first: 2,
         last: 3,
-    item: None };
+        item: None,
+    };
     let kinds = [
         RangeKind::Keys {
             bucket,

@@ -98,7 +98,8 @@ impl FeedCursor {
                 bucket: bucket.id,
                 first,
                 last,
-            item: None };
+                item: None,
+            };
             return Ok(Self::new(cluster, bucket, interest, request.from_now));
         }
         let scope = CursorScope::Feed(&request.bucket);

@@ -224,7 +224,7 @@ impl WaitOp {
             bucket: self.record_key.bucket,
             first: self.record_key.token,
             last: self.record_key.token,
-item: matches!(self.watched, Watched::Key { .. }).then(|| item_hash(&self.record_key)),
+            item: matches!(self.watched, Watched::Key { .. }).then(|| item_hash(&self.record_key)),
         };
         self.watches.ask_all(cx, owners, &request(interest));
     }

@@ -1,6 +1,10 @@
 //! The operations of any node that want to hear of the next change on this node's disk.
 
-use std::{collections::{BTreeMap, BTreeSet}, iter, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+    time::Duration,
+};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
@@ -51,7 +55,14 @@ impl WatcherKey {
     }
 
     const fn lowest(bucket: BucketId, width: u64) -> Self {
-        Self { bucket, width, item: None, first: 0, node: NodeId::new(0), operation: OpHandle(0) }
+        Self {
+            bucket,
+            width,
+            item: None,
+            first: 0,
+            node: NodeId::new(0),
+            operation: OpHandle(0),
+        }
     }
 }
 
@@ -75,8 +86,8 @@ struct Watcher {
 /// else.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
-all: BTreeMap<WatcherKey, Watcher>,
-by_expiry: BTreeSet<(Instant, WatcherKey)>,
+    all: BTreeMap<WatcherKey, Watcher>,
+    by_expiry: BTreeSet<(Instant, WatcherKey)>,
 }
 
 impl Watchers {
@@ -138,7 +149,8 @@ impl Watchers {
         let record = &change.location.key;
         let mut watchers = self.of(record).peekable();
         if watchers.peek().is_none()
-            || state_digest(record, change.old.version_set()) == state_digest(record, change.new.version_set())
+            || state_digest(record, change.old.version_set())
+                == state_digest(record, change.new.version_set())
         {
             return;
         }
@@ -154,12 +166,23 @@ impl Watchers {
     fn of(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
         let ranges = self.widths(record.bucket).flat_map(move |width| {
             [None, Some(item_hash(record))].map(|item| {
-                let start = WatcherKey { item, first: record.token.saturating_sub(width), ..WatcherKey::lowest(record.bucket, width) };
-                let end = WatcherKey { first: record.token, node: NodeId::new(u64::MAX), operation: OpHandle(u64::MAX), ..start };
+                let start = WatcherKey {
+                    item,
+                    first: record.token.saturating_sub(width),
+                    ..WatcherKey::lowest(record.bucket, width)
+                };
+                let end = WatcherKey {
+                    first: record.token,
+                    node: NodeId::new(u64::MAX),
+                    operation: OpHandle(u64::MAX),
+                    ..start
+                };
                 start..=end
             })
         });
-        ranges.flat_map(|range| self.all.range(range)).map(|(key, _)| *key)
+        ranges
+            .flat_map(|range| self.all.range(range))
+            .map(|(key, _)| *key)
     }
 
     /// Returns the distinct widths of a bucket's watchers.
@@ -193,7 +216,12 @@ mod tests {
     }
 
     fn key(operation: u64, first: u64, last: u64, item: Option<u64>) -> WatcherKey {
-        let interest = Interest { bucket: BUCKET, first, last, item };
+        let interest = Interest {
+            bucket: BUCKET,
+            first,
+            last,
+            item,
+        };
         WatcherKey::new(NodeId::new(1), RpcId(operation), interest)
     }
 
@@ -204,7 +232,9 @@ mod tests {
         let part = |number| key(number, 10 * number, 10 * number + 9, None);
         let feed = key(0, 0, u64::MAX, None);
         let mut watchers = Watchers::default();
-        for key in (0..1_000).flat_map(|number| [item(number), collection(number), part(number), feed]) {
+        for key in
+            (0..1_000).flat_map(|number| [item(number), collection(number), part(number), feed])
+        {
             watchers.insert(Instant::START, key, RpcId(0));
         }
         assert_eq!(watchers.widths(BUCKET).count(), 3);

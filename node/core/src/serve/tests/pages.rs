@@ -45,7 +45,8 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
         bucket,
         first: 0,
         last: u64::MAX,
-    item: None };
+        item: None,
+    };
     let reads = [
         listing(&fixture),
         whole(RangeKind::Items {

@@ -1,0 +1,186 @@
+//! Routes the store's completions to the parts that have issued the commands.
+//!
+//! The outbox remembers a [`Purpose`] for each scan, and a [`Continuation`] for each write of the node's own
+//! state. Any other write is the replica's.
+
+use bytes::Bytes;
+use quorate_wire::Limit;
+
+use crate::{
+    effect::{
+        event::Event,
+        notice::Notice,
+        outbox::{Continuation, Purpose},
+    },
+    maintain::lifecycle::gc_epochs::{gc_epoch_stored, restore_away},
+    message::Class,
+    node::parts::Parts,
+    runtime::context::Shared,
+    serve::range::kinds::PageSources,
+    storage::{
+        Completion, Ticket, Unreadable,
+        gap::{Gap, Loss},
+    },
+};
+
+impl Parts {
+    pub(super) fn handle_completion(&mut self, shared: &mut Shared, completion: Completion) {
+        match completion {
+            Completion::Read { ticket, value } => {
+                if shared.clock.read(ticket, &value, shared.cluster.now) {
+                    shared.cx().lease_stamps();
+                } else {
+                    shared
+                        .replica
+                        .handle_read(shared.out.tickets(), ticket, value);
+                }
+            }
+            Completion::Written { ticket, durable } => match shared.out.take_continuation(ticket) {
+                Some(then) => self.state_written(shared, ticket, then),
+                None => shared
+                    .replica
+                    .handle_written(shared.out.tickets(), ticket, durable),
+            },
+            Completion::Full { ticket } => self.write_refused(shared, ticket),
+            Completion::Scanned {
+                ticket,
+                items,
+                more,
+            } => self.route_page(shared, ticket, items, more),
+            Completion::Failed { reason, .. } => {
+                self.failed = true;
+                shared.out.event(Event::StoreFailed { reason });
+            }
+        }
+    }
+
+    /// Runs the action that has waited for a write of the node's own state to become durable.
+    fn state_written(&mut self, shared: &mut Shared, ticket: Ticket, then: Continuation) {
+        let cx = &mut shared.cx();
+        match then {
+            Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
+            Continuation::Adopt(config) => self.adopt(shared, &config),
+            Continuation::Staged(waiter) => {
+                self.rebalance.staged_stored(cx, waiter);
+                shared
+                    .cluster
+                    .record_staged(&mut shared.out, self.rebalance.staged());
+            }
+            Continuation::Identity(identity) => {
+                if identity.uuid != self.directory.uuid() {
+                    let gossip = &mut shared.cluster.gossip;
+                    gossip.rename(identity.uuid, identity.boot);
+                }
+                self.directory.identity_stored(&mut shared.cx(), identity);
+            }
+            Continuation::IncarnationTable(version, to, answer) => {
+                self.directory.incarnations_stored(cx, version, to, *answer);
+            }
+            Continuation::Raised(raise) => {
+                let first = gc_epoch_stored(cx, raise);
+                self.gc.raised(cx, self.rebalance.is_clean(), raise, first);
+                if first {
+                    self.refresh(shared, [raise.slot]);
+                }
+            }
+            Continuation::AwayCleared(_) => self.rebalance.report_soon(cx.now.mono),
+            Continuation::Quarantine => self.directory.quarantine_written(cx),
+            Continuation::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
+            Continuation::Stamps => {
+                shared.clock.written(ticket, true);
+            }
+            Continuation::Refilled(gap) => {
+                shared.cluster.gaps.retain(|open| *open != gap);
+                self.damage_totals.repaired += 1;
+                shared.out.event(Event::Refilled);
+            }
+            Continuation::Derived => self.derived().written(cx, ticket),
+            Continuation::Nothing => {}
+        }
+    }
+
+    /// Handles a write that a full disk has refused. Nothing of it was applied.
+    fn write_refused(&mut self, shared: &mut Shared, ticket: Ticket) {
+        shared.out.event(Event::Refused {
+            limit: Limit::DiskFull,
+        });
+        let then = shared.out.take_continuation(ticket);
+        let cx = &mut shared.cx();
+        match then {
+            Some(Continuation::Identity(identity)) => {
+                self.directory.identity_not_stored(cx, identity);
+            }
+            Some(Continuation::Quarantine) => {
+                self.directory.quarantine_not_written(cx);
+            }
+            Some(Continuation::AwayCleared(left)) => restore_away(cx, left),
+            Some(Continuation::Stamps) => {
+                shared.clock.written(ticket, false);
+            }
+            Some(Continuation::Derived) => self.derived().refused(cx, ticket),
+            Some(_) => {}
+            None => {
+                for _ in cx.replica.record_writes(ticket) {
+                    self.derived().finished(cx, None);
+                }
+                shared.replica.handle_full(shared.out.tickets(), ticket);
+            }
+        }
+    }
+
+    /// Passes a scanned page of the store to the part that requested the scan.
+    fn route_page(
+        &mut self,
+        shared: &mut Shared,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        let purpose = shared.out.take_scan_purpose(ticket);
+        let cx = &mut shared.cx();
+        match purpose {
+            Some(Purpose::Hints) => {
+                shared.replica.index_hints(&page, more);
+                self.hints.scanned(&mut shared.cx(), &page, more);
+            }
+            Some(Purpose::Trees) => {
+                let recovering = self.operations.recoveries().len();
+                self.sync
+                    .scanned(cx, &mut self.gc.candidates, recovering, ticket, &page, more);
+            }
+            Some(Purpose::Page) => {
+                let sources = PageSources {
+                    indexes: &self.indexes,
+                    logs: &self.logs,
+                };
+                self.pages.scanned(cx, sources, ticket, &page, more);
+            }
+            Some(Purpose::Derived) => self.derived().scanned(cx, ticket, &page, more),
+            Some(Purpose::Comparison(handle)) => {
+                self.operations.notice(cx, handle, Notice::Page(page))
+            }
+            Some(Purpose::Cleanup) => {
+                self.rebalance
+                    .cleanup_scanned(cx, &mut self.operations, ticket, page, more);
+            }
+            Some(Purpose::Quarantine) => self.directory.quarantine_scanned(cx, ticket, page, more),
+            Some(Purpose::Salvage) => self.directory.salvage_scanned(cx, ticket, page, more),
+            None => {}
+        }
+    }
+
+    /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
+    pub(super) fn record_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+        for gap in gaps {
+            if !shared.cluster.gaps.contains(&gap) {
+                shared.cluster.gaps.push(gap);
+                // Clear the cache: a lost record that is still cached would look stored, and never be
+                // refetched.
+                shared.replica.forget_cached();
+                shared.replica.restore_pieces(shared.out.tickets());
+                self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
+                self.damage_totals.found += 1;
+            }
+        }
+    }
+}

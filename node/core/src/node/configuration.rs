@@ -1,0 +1,83 @@
+//! Tells the parts of a new cluster configuration, or a new GC epoch.
+//!
+//! Nearly every part reacts to a configuration, and safety depends on their order. Each step says why.
+
+use std::sync::Arc;
+
+use quorate_ring::ClusterConfig;
+
+use crate::{node::parts::Parts, runtime::context::Shared, serve::peers::ask_again};
+
+impl Parts {
+    /// Puts a cluster configuration into force, after it has been stored.
+    pub(super) fn adopt(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
+        // Several configurations may be written at once. Never go back to an older one.
+        if config.epoch <= shared.cluster.config.epoch {
+            return;
+        }
+        // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
+        // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
+        let before = shared.cluster.adopt(config);
+        let catalogue = &shared.cluster.catalogue;
+        shared
+            .replica
+            .occupancy
+            .forget(|bucket| catalogue.is_dropped(bucket));
+        self.derived().configure(&shared.cx());
+        shared.cx().expect_clocks();
+        shared.cx().lease_stamps();
+        // Mark the peers' writes in progress as begun under the old ring, before any new write is
+        // submitted.
+        self.rebalance.adopted(&mut shared.cx(), &before);
+        // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
+        // operations resend records under the new ones.
+        let raised = self
+            .directory
+            .apply_declared_loss(&mut shared.cx(), &before, config);
+        self.refresh(shared, raised);
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
+        // The configuration may list another data directory for this node. Decide whether the node
+        // must be rebuilt before any operation counts its copies towards a quorum.
+        directory.adopted(&mut shared.cx());
+        self.rebalance.plan_moves(&shared.cx(), operations, &before);
+        // Register the members that have left the ring as known nodes, before any message is sent to them.
+        shared
+            .cluster
+            .retain_departed_members(&mut shared.out, &before);
+        shared
+            .cluster
+            .record_staged(&mut shared.out, self.rebalance.staged());
+        // End this node's own proposal first: the next bucket change is proposed only while no
+        // other proposal is open.
+        self.rebalance.decided(&mut shared.cx(), config);
+        self.rebalance
+            .buckets_decided(&mut shared.cx(), operations, directory, config);
+        // Replan before repeating the refused requests, so that the repeats go to the new owners.
+        self.gc.replan(&mut shared.cx());
+        operations.replan(&mut shared.cx());
+        for (from, id) in self.rebalance.take_refused() {
+            ask_again(&mut shared.cx(), operations, from, id);
+        }
+        // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
+        // messages, or the node would acknowledge their records and then quarantine them too.
+        self.directory.quarantine_on_rejoin(&mut shared.cx());
+        for (from, message) in self.rebalance.take_postponed() {
+            self.receive(shared, from, message);
+        }
+        // Transfers and the next step of a ring change start last, from the state set up above.
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
+        self.rebalance
+            .start_due_work(&mut shared.cx(), operations, directory);
+    }
+
+    /// Handles a rise of the GC epoch in these slots of the key space. Records read earlier would be refused,
+    /// so drops their read repairs and makes operations reread.
+    pub(super) fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
+        for slot in slots {
+            shared.repairs.forget(slot);
+            self.operations.refresh(&mut shared.cx(), slot);
+        }
+    }
+}

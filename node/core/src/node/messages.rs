@@ -1,0 +1,233 @@
+//! Routes each message of a peer to the part that handles it.
+//!
+//! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
+
+use quorate_ring::NodeId;
+use quorate_wire::CompactionStatus;
+
+use crate::{
+    maintain::{
+        handoff,
+        lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_the_store},
+    },
+    message::{
+        Class, Message, RpcId,
+        gc::GcMessage,
+        maintenance::{AskCompaction, AskScrub, Discard, Drain, MaintenanceMessage},
+        ring::RingMessage,
+        sync::TreeMessage,
+    },
+    node::{parts::Parts, view::View},
+    runtime::context::{Cx, Shared},
+    serve::{
+        begin::begin_forwarded,
+        peers,
+        range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
+        strong,
+    },
+};
+
+impl Parts {
+    /// Routes a peer's message to the part that handles it. Drops the message if it would read
+    /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
+    /// was sent under another cluster configuration.
+    pub(super) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        // A relayed or postponed message may be of a node that has been barred since.
+        if shared.cluster.is_barred(from) && from != shared.cluster.me {
+            return;
+        }
+        if let Message::Relay(mut relay) = message {
+            for node in std::mem::take(&mut relay.onward) {
+                shared
+                    .out
+                    .send(node, Class::Data, Message::Relay(relay.clone()));
+            }
+            return self.receive(shared, relay.coordinator, relay.into_replicate());
+        }
+        let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
+        if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
+            self.route(shared, from, message);
+        }
+    }
+
+    fn route(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        let cx = &mut shared.cx();
+        let operations = &mut self.operations;
+        match message {
+            Message::Ring { id, message } => {
+                if let RingMessage::Beat(progress) = &message {
+                    shared.cluster.set_draining(from, progress.draining);
+                }
+                let directory = &mut self.directory;
+                self.rebalance
+                    .message(&mut shared.cx(), operations, directory, from, id, message);
+            }
+            Message::Forward(request) => {
+                begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
+            }
+            Message::Forwarded { id, .. }
+            | Message::RangePage { id, .. }
+            | Message::Watching { id }
+            | Message::Notify { id }
+            | Message::StrongVoted { id, .. }
+            | Message::Receipt { id, .. }
+            | Message::StatusReport { id, .. } => operations.reply(cx, from, id, message),
+            Message::Replicate {
+                id,
+                key,
+                record,
+                gc_epoch,
+                ..
+            } => peers::store(cx, from, id, &key, record, gc_epoch),
+            Message::Replicated { id, ref verdict } => {
+                // The answer may belong to a read repair. Those are tracked apart from
+                // `operations`, so check them first.
+                if !shared.repairs.answered(&mut shared.out, from, id, verdict) {
+                    operations.reply(&mut shared.cx(), from, id, message);
+                }
+            }
+            Message::BaseMissing { id, key } => peers::base_missing(cx, from, id, &key),
+            Message::Fetch { id, request, .. } => peers::fetch(cx, from, id, &request),
+            Message::Fetched { id, .. } => {
+                cx.peers.record_probe_reply(from, id, cx.now.mono);
+                operations.reply(cx, from, id, message);
+            }
+            Message::ReadRange { id, epoch, request } => {
+                let sources = PageSources {
+                    indexes: &self.indexes,
+                    logs: &self.logs,
+                };
+                let caller = PageCaller { from, id, epoch };
+                self.pages
+                    .serve(cx, sources, &mut self.watchers, caller, *request);
+            }
+            Message::StaleEntries { entries } => delete_stale_entries(cx, entries),
+            Message::Watch { id, request } => self.watchers.serve(cx, from, id, request),
+            Message::Status { id } => self.report_status(shared, from, id),
+            // The server takes out Redis notes and load reports before. `receive` has opened a relay.
+            Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
+            Message::Tree { id, body } => self.route_tree(cx, from, id, body),
+            Message::Handoff { id, request, .. } => handoff::receive::merge(cx, from, id, request),
+            Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
+            Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
+            Message::Gc {
+                body: GcMessage::Behind { slot, gc_epoch },
+                ..
+            } => self.directory.catch_up(cx, slot, gc_epoch),
+            Message::Gc { id, body } => {
+                let clean = self.rebalance.is_clean();
+                if let Some(raise) = self.gc.message(cx, clean, from, id, body) {
+                    store_gc_epoch(cx, raise);
+                }
+            }
+            Message::Strong { id, request, .. } => strong::serve::request(cx, from, id, request),
+            Message::Members { members } => {
+                shared.cluster.merge_members(&mut shared.out, &members);
+            }
+            Message::Announce { who, left, heard } => {
+                self.directory
+                    .handle_announcement(cx, from, &who, left, &heard);
+            }
+            Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
+            Message::Heartbeat { id, .. } => cx.tell_clock(from, id),
+            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.observe_clock(from, id, wall_ms),
+            Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
+        }
+    }
+
+    /// Routes a message about Merkle trees.
+    fn route_tree(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, body: TreeMessage) {
+        if matches!(body, TreeMessage::Roots(_)) {
+            self.operations
+                .reply(cx, from, id, Message::Tree { id, body });
+        } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots(_)) {
+            // A data directory that is not accepted may hold deleted values, and must not spread them.
+            self.sync.message(cx, from, id, body);
+        }
+    }
+
+    fn report_status(&self, shared: &mut Shared, to: NodeId, id: RpcId) {
+        let status = Box::new(
+            View {
+                shared,
+                parts: self,
+            }
+            .status(),
+        );
+        let report = Message::StatusReport { id, status };
+        shared.out.send(to, Class::Control, report);
+    }
+
+    /// Answers a maintenance request about this node, or routes a maintenance answer to its operation.
+    fn route_maintenance(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeId,
+        id: RpcId,
+        body: MaintenanceMessage,
+    ) {
+        let cx = &mut shared.cx();
+        let answer = match body {
+            MaintenanceMessage::Scrub(AskScrub { begin }) => {
+                MaintenanceMessage::Scrubbing(self.sync.scrub(cx, begin))
+            }
+            MaintenanceMessage::Compact(AskCompaction { begin }) => {
+                MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
+            }
+            MaintenanceMessage::Drain(Drain { on }) => {
+                self.set_drained(shared, on);
+                MaintenanceMessage::Drained { on }
+            }
+            MaintenanceMessage::Discard(Discard { keys }) => {
+                return self.directory.drop_quarantined(cx, from, id, keys);
+            }
+            MaintenanceMessage::ListCredentials => {
+                MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())
+            }
+            MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Credentials(_)
+            | MaintenanceMessage::Compacting(_)
+            | MaintenanceMessage::Discarded { .. }
+            | MaintenanceMessage::Drained { .. } => {
+                return self
+                    .operations
+                    .reply(cx, from, id, Message::Maintenance { id, body });
+            }
+        };
+        let message = Message::Maintenance { id, body: answer };
+        shared.out.send(from, Class::Control, message);
+    }
+
+    /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
+    /// removes expired values and dropped buckets.
+    fn compact(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
+        let scrub = self.sync.scrub(cx, begin);
+        if begin {
+            self.compaction_wished = scrub.wished;
+        }
+        let host_status = &cx.cluster.host_status;
+        let scrubbing = scrub.fulfilled < self.compaction_wished;
+        CompactionStatus {
+            wished: self.compaction_wished,
+            fulfilled: host_status.compaction.fulfilled,
+            scrubbing,
+            percent: if scrubbing {
+                u8::try_from(scrub.reached_millionths / 10_000).unwrap_or(100)
+            } else {
+                host_status.compaction.percent
+            },
+            disk_bytes: host_status.disk_bytes,
+            failure: host_status.compaction.failure.clone(),
+            ..CompactionStatus::default()
+        }
+    }
+
+    /// Begins or ends draining, and tells the members. True if this changed anything.
+    pub(super) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
+        let changed = shared.cluster.set_drained(on);
+        if changed {
+            self.rebalance.broadcast_progress(&mut shared.cx());
+        }
+        changed
+    }
+}

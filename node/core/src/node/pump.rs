@@ -1,0 +1,229 @@
+//! Runs an input to completion: passes the work that the parts have queued for each other.
+//!
+//! No part calls another one back. So each finishes its step before it sees what that step has caused.
+
+use quorate_gossip::{Event as MemberEvent, State};
+use quorate_wire::Limit;
+
+use crate::{
+    effect::{
+        api::Output,
+        event::Event,
+        notice::{InternalEvent, Notice},
+        outbox::Continuation,
+    },
+    maintain::{gc::queue::Queue, handoff, recover::recover, sync::anti_entropy::AntiEntropy},
+    message::{Class, Message},
+    node::parts::Parts,
+    replica::{Caller, Done, Location, RecordChange},
+    runtime::context::Shared,
+    serve::{peers, put, range::server::PageServer, strong},
+    storage::{Command, gap::Loss},
+};
+
+impl Parts {
+    /// Passes queued work between the parts of the node until every queue is empty.
+    ///
+    /// The queues are not merged, because they have priorities. After each item the loop starts
+    /// again with the first queue:
+    ///
+    /// 1. Changes of records update the derived tables first, because
+    /// 2. each store command of the replica carries their new rows, such as the sum of its Merkle leaf.
+    /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
+    ///    acknowledged.
+    /// 4. Results of replica jobs become answers to peers, or
+    /// 5. notices for operations.
+    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
+    /// 7. Other events start follow-up work, such as the next transfer.
+    /// 8. Damaged records start their recovery.
+    /// 9. Gossip's messages and events leave.
+    /// 10. Queued waiters get the permits that have become free.
+    ///
+    /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
+    /// new work, and is fixed so that runs are repeatable.
+    pub(super) fn pump(&mut self, shared: &mut Shared) {
+        loop {
+            while let Some(change) = shared.replica.poll_change() {
+                self.record_changed(shared, &change);
+            }
+            while let Some(mut command) = shared.replica.poll_command() {
+                if let Command::Write { ticket, writes } = &mut command {
+                    self.derived().stage(&mut shared.cx(), *ticket, writes);
+                }
+                shared.out.push(Output::Store(command));
+            }
+            if let Some(event) = shared.out.poll_urgent_event() {
+                self.dispatch(shared, event);
+            } else if let Some((caller, location, done)) = shared.replica.poll_done() {
+                self.route_job_result(shared, caller, &location, done);
+            } else if let Some((handle, notice)) = shared.out.poll_notice() {
+                self.operations.notice(&mut shared.cx(), handle, notice);
+            } else if let Some(message) = shared.out.poll_loopback() {
+                let me = shared.cluster.me;
+                self.receive(shared, me, message);
+            } else if let Some(event) = shared.out.poll_internal_event() {
+                self.dispatch(shared, event);
+            } else if let Some(damage) = shared.replica.poll_damaged() {
+                if !damage.location().is_hint() {
+                    self.sync.invalidate_leaf_of(damage.location().key.token);
+                }
+                let operations = &mut self.operations;
+                let totals = &mut self.damage_totals;
+                recover(&mut shared.cx(), operations, totals, &damage);
+            } else if let Some(output) = shared.cluster.gossip.poll_output() {
+                self.route_gossip(shared, output);
+            } else if let Some(handle) = shared
+                .wakeups
+                .poll_granted(shared.cluster.now.mono, shared.cluster.limits.awake_max)
+            {
+                shared.out.notify(handle, Notice::Permit);
+            } else {
+                break;
+            }
+        }
+        self.operations.run_spawned(&mut shared.cx());
+        // Moving records into quarantine must wait for the replica's jobs, so check only once all
+        // queues are empty.
+        self.directory.continue_quarantine(&mut shared.cx());
+        if !shared.cluster.ready && self.directory.has_waited_enough(&shared.cx()) {
+            shared.cluster.ready = true;
+            shared.out.event(Event::Ready);
+        }
+    }
+
+    /// Tells the parts that the store has written a record or a hint.
+    fn record_changed(&mut self, shared: &mut Shared, change: &RecordChange) {
+        if change.location.is_hint() {
+            self.hints.changed(shared.cluster.now.mono);
+        } else {
+            if change.repairs_damage() {
+                self.damage_totals.repaired += 1;
+            }
+            self.watchers.changed(&mut shared.cx(), change);
+            self.sync.changed(change);
+            self.derived().finished(&shared.cx(), Some(change));
+        }
+    }
+
+    /// Passes the result of a local replica job to the part that submitted the job.
+    fn route_job_result(
+        &mut self,
+        shared: &mut Shared,
+        caller: Caller,
+        location: &Location,
+        done: Done,
+    ) {
+        let record_key = &location.key;
+        let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
+        let cx = &mut shared.cx();
+        // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
+        // `is_fenced` even if the write failed, because the call also stops tracking the write.
+        if let Some((node, id)) = caller.voted_for()
+            && self.rebalance.is_fenced(cx, node, id, record_key)
+            && is_stored
+        {
+            return cx.refuse_stale(node, id);
+        }
+        match caller {
+            Caller::Nobody => {}
+            Caller::Tree(task) => self.sync.done(cx, task, record_key, done),
+            Caller::Holder(node, id) | Caller::Receipt(node, id) => {
+                handoff::receive::answer_holder(cx, node, id, record_key, done);
+            }
+            Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
+            Caller::Gc(task) => self.gc.voter.done(cx, task, record_key, done),
+            Caller::Op(handle)
+                if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(handle) =>
+            {
+                cx.out.delay(handle, done);
+            }
+            Caller::Op(handle) => cx.out.notify(handle, Notice::Local(done)),
+            Caller::Peer(node, id) => peers::stored(cx, node, id, record_key, done),
+            Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, record_key, done),
+            Caller::Reader(node, id, omissions) => {
+                peers::read(cx, node, id, omissions, record_key, done);
+            }
+            Caller::Lagging(node, id) => {
+                peers::catch_up(cx, &mut self.operations, node, id, record_key, &done);
+            }
+        }
+    }
+
+    /// Passes an event from one part of the node to the parts that must act on it.
+    fn dispatch(&mut self, shared: &mut Shared, event: InternalEvent) {
+        let now = shared.cluster.now.mono;
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
+        match event {
+            InternalEvent::Received(bytes) => self.rebalance.transfers.page_received(bytes),
+            InternalEvent::Pulled(handle) => {
+                self.rebalance
+                    .pulled(&mut shared.cx(), operations, directory, handle);
+            }
+            InternalEvent::HandoffEnded(handle, outcome) => {
+                let cx = &mut shared.cx();
+                self.hints.handoff_ended(cx, handle, &outcome);
+                self.rebalance
+                    .handoff_ended(cx, operations, handle, &outcome);
+            }
+            InternalEvent::Unsettled(key) => {
+                strong::begin::settle(&mut shared.cx(), operations, &key);
+            }
+            InternalEvent::Reached(node) => {
+                self.sync.peer_up(&mut shared.cx(), node);
+                self.hints.peer_up(&mut shared.cx(), node);
+            }
+            InternalEvent::DirectoryRefused => {
+                self.rebalance.restart_moves(&shared.cx(), operations);
+            }
+            InternalEvent::QuarantineBegan => {
+                // The node's records are being set aside as outdated, so stop all work that reads or counts
+                // them. Stop transfers too, because the records that they have merged are also set aside.
+                self.pages = PageServer::default();
+                self.rebalance.restart_moves(&shared.cx(), operations);
+                shared.out.refuse_unacknowledged(Limit::Quarantining);
+                put::forget_local_copies(operations, shared.cluster.me);
+            }
+            InternalEvent::LossEnding(loss, mut batch) => {
+                self.derived().invalidate_on_disk(loss, &mut batch);
+                let then = match loss {
+                    Loss::Gap(gap) => Continuation::Refilled(gap),
+                    Loss::Quarantine => Continuation::Quarantine,
+                };
+                shared.out.persist(batch, then);
+            }
+            InternalEvent::QuarantineEnded => {
+                // Discard the Merkle trees and all other state derived from the quarantined
+                // records, before the node serves again.
+                self.sync = AntiEntropy::new(&shared.cluster);
+                self.gc.candidates = Queue::default();
+                self.derived().invalidate(&shared.cx(), Loss::Quarantine);
+                self.hints.forget_all(now);
+                self.refresh(shared, 0..=u8::MAX);
+                self.directory.update_lifecycle(&mut shared.cx());
+                self.directory.register_soon(&shared.cx());
+                self.rebalance.report_soon(now);
+            }
+        }
+    }
+
+    /// Sends gossip, or tells the parts that a member has changed its state.
+    fn route_gossip(&mut self, shared: &mut Shared, output: quorate_gossip::Output) {
+        match output {
+            quorate_gossip::Output::Send { to, message } => {
+                let message = Message::Gossip(message);
+                shared.out.send(to, Class::Gossip, message);
+            }
+            quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
+                if update.state == State::Up {
+                    shared.cluster.set_draining(update.node, false);
+                    self.sync.peer_up(&mut shared.cx(), update.node);
+                    self.hints.peer_up(&mut shared.cx(), update.node);
+                    self.directory.announce(&mut shared.cx(), update.node);
+                    self.rebalance.send_progress(&mut shared.cx(), update.node);
+                }
+                shared.out.event(Event::Membership(event));
+            }
+        }
+    }
+}

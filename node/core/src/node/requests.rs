@@ -1,0 +1,106 @@
+//! Admits a client's request, checks its rights, and routes it to the part that serves it.
+//!
+//! Gets, puts and all other requests for data go on in `serve::begin`.
+
+use quorate_wire::{ErrorBody, Request, Response, RingRequest, StagedChange};
+
+use crate::{
+    cluster::access::Right,
+    effect::{
+        api::{Output, RequestId},
+        event::Event,
+    },
+    message::Principal,
+    node::parts::Parts,
+    runtime::context::{Origin, Shared},
+    serve::begin::{admit, begin, pace, refusal},
+};
+
+impl Parts {
+    /// Starts a request, or replies with its refusal.
+    pub(super) fn handle_request(
+        &mut self,
+        shared: &mut Shared,
+        id: RequestId,
+        principal: &Principal,
+        request: Request,
+    ) {
+        match admit(&shared.cx(), &request, self.failed) {
+            Ok(bytes) => {
+                let pace = pace(&shared.cx(), &request);
+                let origin = shared.load.begin(id, bytes, pace);
+                if let Err(error) = self.route_request(shared, origin, principal, request) {
+                    shared.cx().reply(origin, Response::Error(error));
+                }
+            }
+            Err(limit) => {
+                shared.out.event(Event::Refused { limit });
+                let response = Response::Error(refusal(limit, &request));
+                shared.out.push(Output::Reply { id, response });
+            }
+        }
+    }
+
+    /// Routes a client's request to the part that serves it.
+    fn route_request(
+        &mut self,
+        shared: &mut Shared,
+        origin: Origin,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), ErrorBody> {
+        shared
+            .cluster
+            .access
+            .check(principal, Right::of(&request))?;
+        shared.cluster.check_admitted()?;
+        if let Request::RingChange(change) = &request
+            && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
+            && shared.cluster.is_pending(node)
+        {
+            return self.forget_member(shared, origin, node);
+        }
+        let cx = &mut shared.cx();
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
+        match request {
+            Request::RingChange(change) => self
+                .rebalance
+                .request(cx, operations, directory, origin, principal, &change),
+            Request::Bucket(change) => self
+                .rebalance
+                .bucket_request(cx, operations, directory, origin, change),
+            Request::Access(access) => self
+                .rebalance
+                .access_request(cx, operations, directory, origin, principal, access),
+            Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Keys(_)
+            | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
+            | Request::Explain(_)
+            | Request::Ring
+            | Request::Status
+            | Request::Maintenance(_) => begin(cx, operations, origin, principal, request),
+        }
+    }
+
+    /// Forgets a node outside the ring that will not return.
+    fn forget_member(
+        &mut self,
+        shared: &mut Shared,
+        origin: Origin,
+        name: &str,
+    ) -> Result<(), ErrorBody> {
+        let Shared { cluster, out, .. } = shared;
+        cluster.forget(out, name)?;
+        let mut answer = self.rebalance.ring_answer(&shared.cx());
+        answer.forgotten = true;
+        answer.note = format!("{name} was not in the ring and is forgotten");
+        let response = Response::RingChange(Box::new(answer));
+        shared.cx().reply(origin, response);
+        Ok(())
+    }
+}
