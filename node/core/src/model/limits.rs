@@ -41,7 +41,7 @@ pub struct Limits {
     /// Damaged records being tracked (`damages`). Beyond that, the oldest is dropped, and found
     /// again when its key is next accessed.
     pub damages_max: usize,
-    /// Local scans in progress for peers and clients (`scans`).
+    /// Pages that this node reads at once for listings (`scans`), and for transfers (`transfer_reads`).
     pub scans_max: usize,
     /// Records that a replica reads for one page of a key listing. Reading more would outlast the
     /// coordinator's timeout.
@@ -54,7 +54,7 @@ pub struct Limits {
     pub query_records_max: usize,
     /// Records that a query asks of an owner at once.
     pub query_step_max: usize,
-    /// Queries whose records this node reads from its store at once (`queries`).
+    /// Pages that this node reads at once for queries (`queries`), and for feeds (`log_reads`).
     pub queries_max: usize,
     /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks.
     pub chunk_records: usize,

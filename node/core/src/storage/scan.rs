@@ -253,7 +253,9 @@ mod tests {
                 RecordKey::new(stretch << 48 | low, BucketId(bucket), "k".into())
             };
             let mut occupancy = Occupancy::default();
-            records.iter().filter(|record| record.0 < known).for_each(|record| occupancy.insert(&key(record)));
+            for record in records.iter().filter(|record| record.0 < known) {
+                occupancy.insert(&key(record));
+            }
             occupancy.complete_below(Some(known << 48));
             let only = occupancy.only(BucketId(1));
             let keys: Vec<Bytes> = records.iter().map(|record| key(record).store_key()).collect();

@@ -16,7 +16,7 @@ use crate::storage::{
 
 const CHECKSUM_BYTES: usize = 8;
 
-/// The requests for which a cursor is valid.
+/// The requests for which a cursor is valid. The names of the variants go into the checksum.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub enum CursorScope<'a> {
     /// The listings of one bucket. The position is a token in big-endian order, and then a key.
@@ -122,6 +122,9 @@ mod tests {
     /// Consumers keep their cursors across upgrades.
     #[test]
     fn the_cursor_of_a_feed_has_these_bytes() {
-        assert_eq!(CursorScope::Feed("a").seal(b"p")[..], *b"pGOLDEN__");
+        assert_eq!(
+            CursorScope::Feed("a").seal(b"p")[..],
+            *b"p\xfc\x37\xe4\x53\x47\xbc\xf1\xa4"
+        );
     }
 }
