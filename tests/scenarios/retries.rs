@@ -243,7 +243,24 @@ fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
         let undated = key.foreign(600_000, value);
         key.send_to_one(undated).unwrap();
     }
-    assert_eq!(key.record(0).0.forgotten_ms(), 0);
+    let (record, ..) = key.record(0);
+    assert_eq!(record.forgotten_ms(), 0);
+    assert!(record.recent().all(|known| unix_ms(0) <= known.at_ms));
+}
+
+#[test]
+fn a_retry_is_recognised_after_all_clocks_were_set_back() {
+    let mut key = Key::new(Mode::Siblings, 0);
+    key.story.world.set_clocks(240_000);
+    key.story.wait(5_000);
+    key.write_often(100);
+    key.story.world.set_clocks(0);
+    key.story.wait(5_000);
+    let replaced = key.foreign(0, 7);
+    key.send(0, &replaced).unwrap();
+    key.write_often(100);
+    key.resend(&replaced).unwrap();
+    assert_eq!(key.values(), ["1"]);
 }
 
 #[test]

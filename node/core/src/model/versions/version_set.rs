@@ -391,7 +391,7 @@ impl VersionSet {
 
     /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
     pub(super) fn sync_forgotten(&mut self, other: &Self) -> bool {
-        self.recent.forget_oldest();
+        self.recent.forget_oldest(self.last_write_ms());
         let changed = other.forgotten_ms() > self.forgotten_ms();
         self.recent.forgotten_ms = self.forgotten_ms().max(other.forgotten_ms());
         changed
@@ -473,25 +473,31 @@ impl VersionSet {
     /// `issued_ms` is the time of the write.
     pub(super) fn discard(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent.forget_expired(now_ms);
-        let issued_ms = self.recent.date_for(issued_ms, now_ms);
+        let at_ms = self.recent.date_for(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.clock.covers(*dot) || context.seen.contains(&sibling.op)
         };
         let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
         for (_, gone) in replaced {
             if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent.remember(superseded(&gone, issued_ms));
+                self.recent.remember(superseded(&gone, at_ms));
             }
         }
         for op in &context.seen {
             self.recent.remember(RecentOp {
                 op: op.hash(),
                 request_hash: 0,
-                at_ms: issued_ms,
+                at_ms,
             });
         }
         self.clock.join(&context.clock);
-        self.recent.forget_oldest();
+        self.recent.forget_oldest(self.last_write_ms().max(issued_ms));
+    }
+
+    /// Returns when the newest version was written or renewed, in unix milliseconds.
+    pub(super) fn last_write_ms(&self) -> u64 {
+        let versions = self.siblings().map(|(_, version)| version.written_at_ms.max(version.renewed_at_ms));
+        versions.max().unwrap_or(0)
     }
 }
 

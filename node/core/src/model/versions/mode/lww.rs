@@ -122,7 +122,7 @@ impl VersionSet {
             self.recent.remember(superseded(loser, issued_ms));
         }
         self.recall_live();
-        self.recent.forget_oldest();
+        self.recent.forget_oldest(self.last_write_ms());
     }
 
     pub(super) fn sync_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {

@@ -203,7 +203,10 @@ impl RecentOps {
 
     /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
     /// records the time up to which ids were forgotten.
-    pub(crate) fn forget_oldest(&mut self) {
+    ///
+    /// The ids from around the key's last write stay, even if the list has later dates. The cluster's time
+    /// has then gone back, and the earliest dates belong to the newest ids.
+    pub(crate) fn forget_oldest(&mut self, last_write_ms: u64) {
         if !self.is_fold_due() {
             return;
         }
@@ -225,7 +228,7 @@ impl RecentOps {
             let table = writers::table_of(
                 unlisted.collect(),
                 RecentOp::dated,
-                listed_since_ms,
+                listed_since_ms.min(last_write_ms),
                 horizon_ms,
             );
             ops.extend(table);
