@@ -94,6 +94,11 @@ pub mod architecture {
     #![doc = include_str!("../docs/architecture.md")]
 }
 
+/// How each protocol works.
+pub mod algorithms {
+    #![doc = include_str!("../docs/algorithms.md")]
+}
+
 pub mod transcripts {
     //! A put, a hint and a ring change, message by message.
     //!

@@ -118,3 +118,13 @@ fn an_anchor_is_made_as_browsers_make_it() {
     );
     assert_eq!(targets("[a]: b.md"), vec!["b.md"]);
 }
+
+#[test]
+fn the_map_names_only_files_that_exist() {
+    let map = fs::read_to_string(root().join("node/docs/architecture.md")).unwrap();
+    let is_path = |word: &&str| word.contains('/') && !word.contains([' ', '\n']);
+    let bases = [root(), root().join("node/core/src")];
+    let exists = |path: &str| bases.iter().any(|base| base.join(path).exists());
+    let missing = map.split('`').filter(is_path).filter(|path| !exists(path));
+    check(&missing.map(str::to_owned).collect::<Vec<_>>());
+}

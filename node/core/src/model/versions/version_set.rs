@@ -491,12 +491,15 @@ impl VersionSet {
             });
         }
         self.clock.join(&context.clock);
-        self.recent.forget_oldest(self.last_write_ms().max(issued_ms));
+        self.recent
+            .forget_oldest(self.last_write_ms().max(issued_ms));
     }
 
     /// Returns when the newest version was written or renewed, in unix milliseconds.
     pub(super) fn last_write_ms(&self) -> u64 {
-        let versions = self.siblings().map(|(_, version)| version.written_at_ms.max(version.renewed_at_ms));
+        let versions = self
+            .siblings()
+            .map(|(_, version)| version.written_at_ms.max(version.renewed_at_ms));
         versions.max().unwrap_or(0)
     }
 }
