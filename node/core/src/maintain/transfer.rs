@@ -6,10 +6,12 @@
 //!
 //! - `plan` says which ranges are pulled, and from whom.
 //! - `queue` says which transfers run now, and keeps their progress.
-//! - `pull` runs one transfer, page by page.
+//! - `pull` runs one transfer, page by page, and keeps its position in the range.
+//! - `merge` stores one page.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).
 
+mod merge;
 pub(crate) mod plan;
 pub(crate) mod pull;
 pub(crate) mod queue;

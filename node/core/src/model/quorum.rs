@@ -15,7 +15,7 @@
 //!
 //! Quorums of consecutive rings still overlap. A ring that grows fills its new replicas from all
 //! old replicas. In a ring that shrinks, the remaining replicas may be exactly those that missed a
-//! write, so they pull from all old replicas too (`rebalance::transfers`).
+//! write, so they pull from all old replicas too (`transfer::plan`).
 
 use std::fmt;
 

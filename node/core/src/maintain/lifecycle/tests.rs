@@ -277,8 +277,13 @@ fn a_lost_directory_is_refilled_before_it_counts() {
     fixture.adopt(&naming(&fixture.config(), NodeUuid::new(99)));
     let suspending = fixture.config().suspending(&[node(1)], "lost".to_owned());
     fixture.adopt(&suspending);
-    fixture.pass(300);
-    let from = fixture.transfer(&[item]);
+    // The second source of a range is asked only after the pause that ends the first transfer.
+    let mut from = Vec::new();
+    for _ in 0..40 {
+        fixture.pass(300);
+        from.extend(fixture.transfer(std::slice::from_ref(&item)));
+    }
+    assert_eq!(fixture.node.view().rebuild_left(), 0);
     for member in [2, 3] {
         let of_it = from.iter().filter(|(from, _)| *from == node(member));
         let tokens = of_it.map(|(_, range)| u128::from(range.end() - range.start()) + 1);

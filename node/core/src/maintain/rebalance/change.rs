@@ -65,7 +65,7 @@ pub(crate) struct RingChange {
     /// Since when this node has waited to propose the data directories of a new cluster's members.
     pub(super) founders_since: Option<Instant>,
     pub(super) refill: Refill,
-    pub(super) next_beat: Instant,
+    pub(super) next_report: Instant,
     /// The index of the peer that gets the next progress report while the ring is stable.
     pub(super) next_peer: usize,
     pub(super) ready_since: Option<Instant>,
@@ -115,7 +115,7 @@ impl RingChange {
             rebuild_planned_for: None,
             founders_since: None,
             refill: Refill::default(),
-            next_beat: now,
+            next_report: now,
             next_peer: 0,
             ready_since: None,
         }
@@ -146,12 +146,12 @@ impl RingChange {
 
     /// Returns when this node next reports its progress.
     pub(crate) const fn reports_at(&self) -> Instant {
-        self.next_beat
+        self.next_report
     }
 
     /// Reports this node's progress to the other members soon.
     pub(crate) const fn report_soon(&mut self, now: Instant) {
-        self.next_beat = now;
+        self.next_report = now;
     }
 
     /// Returns the number of messages that wait for a newer configuration, and the limit on that number.

@@ -301,7 +301,7 @@ impl RingChange {
                 self.staged = staged.rebased(config.epoch);
             }
         }
-        self.next_beat = cx.now.mono;
+        self.next_report = cx.now.mono;
     }
 
     /// Takes this node's messages that peers refused because it did not know the current

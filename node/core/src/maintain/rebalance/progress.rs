@@ -40,7 +40,7 @@ impl RingChange {
     pub(crate) fn next_timeout(&self) -> Instant {
         let next_timeout = self.cleanup.as_ref().and_then(Cleanup::next_timeout);
         let next_timeout = next_timeout.into_iter().chain(self.next_voting_timeout());
-        next_timeout.fold(self.next_beat, Instant::min)
+        next_timeout.fold(self.next_report, Instant::min)
     }
 
     /// Runs the timers of voting, registration, quarantine and progress reports that are due.
@@ -56,7 +56,7 @@ impl RingChange {
             self.drive_rebuild(cx, operations, directory);
             directory.schedule_recheck(cx);
         }
-        if self.next_beat <= cx.now.mono {
+        if self.next_report <= cx.now.mono {
             self.send_due_reports(cx);
         }
         self.start_due_work(cx, operations, directory);
@@ -120,7 +120,7 @@ impl RingChange {
         let busy = cx.cluster.config.phase != Phase::Stable
             || !self.is_clean()
             || cx.now.mono < self.broadcast_until;
-        self.next_beat = cx.now.mono + if busy { REPORT_INTERVAL } else { IDLE_INTERVAL };
+        self.next_report = cx.now.mono + if busy { REPORT_INTERVAL } else { IDLE_INTERVAL };
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
