@@ -18,6 +18,7 @@ mod relay;
 mod requests;
 pub(crate) mod resident;
 mod revocation;
+mod scoped;
 pub(crate) mod service;
 
 use std::{

@@ -9,7 +9,7 @@ use quorate_core::{
 };
 use quorate_wire::{Limit, Request, Response};
 
-use super::{HostState, OpenRequest, Outgoing, Recipient, grants};
+use super::{HostState, OpenRequest, Outgoing, Recipient, scoped::ScopedRequest};
 use crate::{
     memory::{
         estimates::BucketSlot,
@@ -62,7 +62,7 @@ impl HostState {
             bucket: BucketSlot::of(&request),
             since: now.mono,
             audit: AuditEntry::of_request(self.node.view().access(), from, &request),
-            scope: grants::ScopedRequest::of(from, &request),
+            scope: ScopedRequest::of(from, &request),
         };
         if let Err(limit) = open.permit {
             self.outgoing

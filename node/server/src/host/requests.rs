@@ -11,7 +11,7 @@ use quorate_wire::{Limit, Response};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
-use super::grants::ScopedRequest;
+use super::scoped::ScopedRequest;
 use crate::{
     memory::{estimates::BucketSlot, pool::Permit},
     net::{codec::ClientBatch, send_queue::SendQueue},

@@ -1,0 +1,43 @@
+//! Checks the open request of a user with grants again: when the grants change, and when it is answered.
+
+use quorate_core::{
+    cluster::access::{AccessTable, Resource, Right},
+    message::Principal,
+};
+use quorate_wire::{ErrorBody, Request, Response};
+
+/// What is kept of a scoped user's request that waits, or whose answer may name other buckets.
+pub(super) struct ScopedRequest {
+    principal: Principal,
+    /// The bucket that the request waits on.
+    watched: Option<String>,
+}
+
+impl ScopedRequest {
+    /// Returns `None` if the check at the request's start is enough.
+    pub(super) fn of(principal: &Principal, request: &Request) -> Option<Box<Self>> {
+        if !principal.scoped {
+            return None;
+        }
+        let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
+        let watched = match Right::of(request).resource {
+            Resource::Public => None,
+            Resource::Bucket(bucket) if waits => Some(bucket.to_owned()),
+            Resource::Bucket(_) | Resource::Cluster => return None,
+        };
+        let principal = principal.clone();
+        Some(Box::new(Self { principal, watched }))
+    }
+
+    /// Removes from the answer what the user may not read.
+    pub(super) fn filter_response(&self, access: &AccessTable, response: &mut Response) {
+        access.redact(&self.principal, response);
+    }
+
+    /// Returns an error if the user may no longer read the bucket that the request waits on.
+    pub(super) fn refusal(&self, access: &AccessTable) -> Option<ErrorBody> {
+        access
+            .check(&self.principal, Right::read(self.watched.as_ref()?))
+            .err()
+    }
+}
