@@ -8,7 +8,7 @@ use std::{
 
 use super::{check, root};
 
-fn documents(dir: &Path, found: &mut Vec<PathBuf>) {
+pub(super) fn documents(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();

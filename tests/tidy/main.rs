@@ -10,6 +10,7 @@
 
 mod imports;
 mod links;
+mod words;
 
 use std::{
     fs,

@@ -109,7 +109,7 @@ pub(crate) struct Replica {
     /// Where each bucket may have records.
     pub(crate) occupancy: Occupancy,
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
-    /// so they must become duplicates when they leave the list of their share.
+    /// so they must become duplicates when they leave the list of their shard.
     unanswered: BTreeMap<Dot, Answer>,
     pub(crate) fallback_shards: FallbackShards,
     /// See [`Limits::counter_listed`].

@@ -36,7 +36,7 @@ fn log_in(dev: &Dev, token: &str) -> Option<TcpStream> {
 }
 
 #[test]
-fn strangers_give_way_and_are_closed_in_the_end() {
+fn unauthenticated_clients_give_way_and_are_closed_in_the_end() {
     let dev = with_few_files();
     let web = HttpClient::of(&dev, 1);
     let probe = web.without_token().head("GET", "/health/live", &[], None);

@@ -800,7 +800,7 @@ mod tests {
         }
 
         #[test]
-        fn strangers_do_not_count_and_no_owner_counts_twice(
+        fn non_owners_do_not_count_and_no_owner_counts_twice(
             quorum in any_quorum(), agreed in any::<u8>(),
         ) {
             let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));

@@ -3,7 +3,7 @@
 //! | module | concurrent writes | in the literature |
 //! |---|---|---|
 //! | `siblings` | are all kept | multi-value register (a CRDT) |
-//! | `set` | an add wins over a remove | observed-remove set (a CRDT), on the items of a bucket with siblings |
+//! | `set` | an add wins over a remove | observed-remove set (a CRDT), on items of a bucket with siblings |
 //! | `lww` | the latest timestamp wins | last-writer-wins register (a CRDT) |
 //! | [`counter`] | add up | PN-counter (a CRDT) |
 //! | [`strong`] | are put in one order | linearizable register (`CASPaxos`) |

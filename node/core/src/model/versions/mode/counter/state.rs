@@ -366,7 +366,7 @@ impl Counter {
         }
     }
 
-    /// Returns the amount that an operation has added, if the counter lists or has it among its duplicates.
+    /// Returns the amount that an operation has added, if the counter lists it or has a duplicate for it.
     #[must_use]
     pub fn amount_of(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.listed.iter());
