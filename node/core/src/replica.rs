@@ -24,9 +24,9 @@ pub(crate) mod hash;
 mod held;
 mod hint_queries;
 mod hints;
+mod identity;
 mod job;
 mod location;
-pub(crate) mod naming;
 mod ownership;
 mod queue;
 mod strong;
@@ -52,7 +52,7 @@ use self::{
     damage::Damages,
     expiry::expire,
     fallback_shards::FallbackShards,
-    held::hold,
+    held::encode_record,
     hints::HintIndex,
     job::{ActiveKey, NextWrite, StoreWork, Waits, next_ticket},
 };
@@ -80,7 +80,7 @@ pub(crate) use self::{
         RecordWrite, Refusal,
     },
     location::Location,
-    vote::{Agreed, Proposal, Voted},
+    vote::{PaxosDone, Proposal, Voted},
 };
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
@@ -98,8 +98,7 @@ pub(crate) struct Replica {
     counts: bool,
     /// Number of writes sent to the store so far.
     written: u64,
-    /// True while the store persists a new reservation of actor epochs, the numbers that make this
-    /// node's version-vector ids unique.
+    /// True while the store persists a new reservation of actor epochs.
     extending: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
@@ -263,7 +262,7 @@ impl Replica {
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
     pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
-        match self.cache.same(location, bytes) {
+        match self.cache.peek_same(location, bytes) {
             Some(stored) => Held::Present(Arc::clone(stored)),
             None => Held::decode(&location.key, bytes),
         }
@@ -291,8 +290,8 @@ impl Replica {
         if let Some(entry) = self.entries.remove(&location) {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
         }
-        let remembered = self.cache.find(&location).map(Held::Present);
-        match remembered {
+        let from_cache = self.cache.find(&location).map(Held::Present);
+        match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(held) if matches!(job, Job::Read) => {
                 self.extend_lease(tickets);
@@ -301,7 +300,7 @@ impl Replica {
             _ if self.entries.len() >= limits.replica_keys_max => {
                 self.refuse(caller, location, Limit::ReplicaKeys);
             }
-            Some(held) => self.work(
+            Some(held) => self.run_jobs(
                 tickets,
                 location,
                 Box::new(ActiveKey::cached(held)),
@@ -399,14 +398,14 @@ impl Replica {
                 "a read does not replace the state of a write in progress"
             );
             entry.loading = false;
-            entry.remembered = false;
+            entry.from_cache = false;
             entry.damaged = value
                 .ok()
                 .flatten()
                 .filter(|_| matches!(held, Held::Unreadable));
             entry.latest = held.clone();
             entry.durable = held;
-            self.work(tickets, location, entry, None);
+            self.run_jobs(tickets, location, entry, None);
         }
         true
     }
@@ -425,15 +424,15 @@ impl Replica {
         if let Held::Present(stored) = &entry.durable
             && !stored.record.suspect
         {
-            self.cache.keep(&location, stored);
+            self.cache.insert(&location, stored);
         } else {
-            self.cache.forget(&location);
+            self.cache.remove(&location);
         }
     }
 
     /// Performs the queued jobs of a loaded key, and then the `new` one. Writes the record once if any
     /// job changed it.
-    fn work(
+    fn run_jobs(
         &mut self,
         tickets: &mut u64,
         location: Location,
@@ -451,7 +450,7 @@ impl Replica {
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
-            if !next.changed && entry.has_to_look(&job) {
+            if !next.changed && entry.must_reread(&job) {
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.foreign_bytes();
                 self.queued_bytes += entry.queued_bytes;
@@ -466,7 +465,7 @@ impl Replica {
             let (writes, vote) = match waits {
                 Waits::No => continue,
                 Waits::ForNextWrite => (true, None),
-                Waits::ForWhatIsThere => (false, None),
+                Waits::ForPendingWrites => (false, None),
                 Waits::ForVote(vote, writes) => (writes, Some(vote)),
             };
             next.changed |= writes;
@@ -496,7 +495,7 @@ impl Replica {
                 tickets,
                 &mut entry,
                 &location,
-                sync.then(hints::receipt),
+                sync.then(hints::sync_marker),
                 callers,
             );
         }
@@ -560,7 +559,7 @@ impl Replica {
             }
             Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
                 Waits::No => Waits::No,
-                waits @ (Waits::ForNextWrite | Waits::ForWhatIsThere | Waits::ForVote(..)) => {
+                waits @ (Waits::ForNextWrite | Waits::ForPendingWrites | Waits::ForVote(..)) => {
                     self.require_fsync(waits, true, &mut next.must_sync)
                 }
             },
@@ -609,7 +608,7 @@ impl Replica {
             return Waits::No;
         }
         if merge.incoming.ballot().is_some() || local.is_some_and(|held| held.ballot().is_some()) {
-            return self.copy(entry, location, merge);
+            return self.store_copy(entry, location, merge);
         }
         let received = match self.receive(location, local, merge.incoming) {
             Ok(received) => received,
@@ -623,7 +622,7 @@ impl Replica {
         let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
         let suspect = entry.latest.is_suspect() && !recovers;
         if !received.changed && suspect == entry.latest.is_suspect() {
-            return Waits::ForWhatIsThere;
+            return Waits::ForPendingWrites;
         }
         entry.latest = match merge.bytes {
             Some(bytes) if !suspect && received.as_sent => {
@@ -635,7 +634,7 @@ impl Replica {
                 };
                 Held::Present(Arc::new(Stored::new(record, bytes)))
             }
-            Some(_) | None => hold(&location.key, received.version_set, suspect),
+            Some(_) | None => encode_record(&location.key, received.version_set, suspect),
         };
         Waits::ForNextWrite
     }

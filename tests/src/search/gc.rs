@@ -391,7 +391,11 @@ impl GcSearch {
                 let received = receive(local, incoming?.clone(), &mut minter(to, node.epochs));
                 let received = received.expect("there are epochs left");
                 let events = ids.map(|id| pool.events(id));
-                Some((received.version_set, events[0] | events[1], received.rule3))
+                Some((
+                    received.version_set,
+                    events[0] | events[1],
+                    received.took_new_actor,
+                ))
             });
         node.take(made);
     }

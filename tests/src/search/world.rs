@@ -311,10 +311,12 @@ impl ModelState {
                 receive(local, incoming, &mut minter(at, node))
             };
             let Received {
-                version_set, rule3, ..
+                version_set,
+                took_new_actor,
+                ..
             } = outcome.ok()?;
             let events = pool.events(node.latest) | pool.events(sent);
-            Some((version_set, events, rule3))
+            Some((version_set, events, took_new_actor))
         });
         let is_taken = self.made(at, made);
         if is_taken {

@@ -8,6 +8,9 @@
 //! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
 //! replica.
 //!
+//! An [`Actor`] is the id of an entry in a version vector: a node and an *actor epoch*. To *mint* is to give
+//! a new version its dot.
+//!
 //! What a write and a merge do depends on the bucket's [`mode`].
 //!
 //! The design follows "Dotted Version Vectors" (Preguiça, Baquero, Almeida, Fonte, Gonçalves) and

@@ -92,69 +92,69 @@ impl RecordCache {
 
     /// Returns the cached record, and marks it as used.
     pub(super) fn find(&mut self, location: &Location) -> Option<Arc<Stored>> {
-        let kept = self.kept(location)?;
-        kept.used = true;
-        kept.stored.clone()
+        let entry = self.entry_mut(location)?;
+        entry.used = true;
+        entry.stored.clone()
     }
 
     /// Returns the cached record. Does not mark it as used.
     pub(super) fn peek(&self, location: &Location) -> Option<&Arc<Stored>> {
-        let kept = self.records.get(&cache_key(location))?;
-        kept.stored.as_ref().filter(|_| kept.is_at(location))
+        let entry = self.records.get(&cache_key(location))?;
+        entry.stored.as_ref().filter(|_| entry.is_at(location))
     }
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
     /// used.
-    pub(super) fn same(&self, location: &Location, bytes: &Bytes) -> Option<&Arc<Stored>> {
+    pub(super) fn peek_same(&self, location: &Location, bytes: &Bytes) -> Option<&Arc<Stored>> {
         self.peek(location).filter(|stored| stored.has_bytes(bytes))
     }
 
-    fn kept(&mut self, location: &Location) -> Option<&mut CachedRecord> {
-        let kept = self.records.get_mut(&cache_key(location))?;
-        kept.is_at(location).then_some(kept)
+    fn entry_mut(&mut self, location: &Location) -> Option<&mut CachedRecord> {
+        let entry = self.records.get_mut(&cache_key(location))?;
+        entry.is_at(location).then_some(entry)
     }
 
     /// Caches a record, and replaces the previous one at that location.
-    pub(super) fn keep(&mut self, location: &Location, stored: &Arc<Stored>) {
+    pub(super) fn insert(&mut self, location: &Location, stored: &Arc<Stored>) {
         let stored_bytes = stored.memory_bytes();
         let size = size(&location.key, stored_bytes);
         if size * SHARE > self.bytes_max {
-            return self.forget(location);
+            return self.remove(location);
         }
         let cache_key = cache_key(location);
-        let kept = self
+        let entry = self
             .records
             .entry(cache_key)
-            .and_modify(|kept| self.bytes -= self::size(&kept.key, kept.stored_bytes))
+            .and_modify(|entry| self.bytes -= self::size(&entry.key, entry.stored_bytes))
             .or_insert_with(|| {
                 self.hand.push_back(cache_key);
                 CachedRecord::empty(location)
             });
-        if !kept.is_at(location) {
-            *kept = CachedRecord::empty(location);
+        if !entry.is_at(location) {
+            *entry = CachedRecord::empty(location);
         }
-        kept.stored = Some(Arc::clone(stored));
-        kept.stored_bytes = stored_bytes;
+        entry.stored = Some(Arc::clone(stored));
+        entry.stored_bytes = stored_bytes;
         self.bytes += size;
         while self.bytes > self.bytes_max {
-            self.pass();
+            self.evict_next();
         }
     }
 
     /// Removes a record from the cache.
-    pub(super) fn forget(&mut self, location: &Location) {
-        if let Some(kept) = self.kept(location) {
-            kept.stored = None;
-            let gone = std::mem::take(&mut kept.stored_bytes);
+    pub(super) fn remove(&mut self, location: &Location) {
+        if let Some(entry) = self.entry_mut(location) {
+            entry.stored = None;
+            let gone = std::mem::take(&mut entry.stored_bytes);
             self.bytes -= gone;
         }
     }
 
     /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
-    fn pass(&mut self) {
+    fn evict_next(&mut self) {
         let cache_key = self.hand.pop_front().expect("bytes are those of records");
-        let kept = self.records.get_mut(&cache_key).expect("each record once");
-        if std::mem::take(&mut kept.used) {
+        let entry = self.records.get_mut(&cache_key).expect("each record once");
+        if std::mem::take(&mut entry.used) {
             self.hand.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {
             self.bytes -= size(&gone.key, gone.stored_bytes);
@@ -188,13 +188,13 @@ mod tests {
     #[test]
     fn the_last_one_kept_is_found_until_it_is_forgotten() {
         let mut cache = RecordCache::new(1 << 20);
-        cache.keep(&location(1), &stored(b"old"));
-        cache.keep(&location(1), &stored(b"new"));
+        cache.insert(&location(1), &stored(b"old"));
+        cache.insert(&location(1), &stored(b"new"));
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
-        cache.forget(&location(1));
+        cache.remove(&location(1));
         assert!(cache.find(&location(1)).is_none());
         assert_eq!((cache.bytes, cache.hand.len()), (RECORD_BYTES + 1, 1));
-        cache.keep(&location(1), &stored(b"again"));
+        cache.insert(&location(1), &stored(b"again"));
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
         assert_eq!(cache.hand.len(), 1);
     }
@@ -202,13 +202,13 @@ mod tests {
     #[test]
     fn what_was_decoded_from_the_same_bytes_is_found_by_them() {
         let mut cache = RecordCache::new(1 << 20);
-        cache.keep(&location(1), &stored(b"value"));
+        cache.insert(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
-        assert!(cache.same(&location(1), &value).is_some());
-        assert!(cache.same(&location(1), &other).is_none());
-        assert!(cache.same(&location(2), &value).is_none());
-        cache.forget(&location(1));
-        assert!(cache.same(&location(1), &value).is_none());
+        assert!(cache.peek_same(&location(1), &value).is_some());
+        assert!(cache.peek_same(&location(1), &other).is_none());
+        assert!(cache.peek_same(&location(2), &value).is_none());
+        cache.remove(&location(1));
+        assert!(cache.peek_same(&location(1), &value).is_none());
     }
 
     #[test]
@@ -216,11 +216,11 @@ mod tests {
         let mut cache = RecordCache::new(1 << 20);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
-        cache.keep(&location(1), &stored(b"value"));
-        cache.forget(&other);
+        cache.insert(&location(1), &stored(b"value"));
+        cache.remove(&other);
         assert!(cache.find(&other).is_none());
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "value");
-        cache.keep(&other, &stored(b"another"));
+        cache.insert(&other, &stored(b"another"));
         assert!(cache.find(&location(1)).is_none());
         assert_eq!(cache.find(&other).unwrap().bytes, "another");
         assert_eq!(cache.bytes, RECORD_BYTES + 5 + 7);
@@ -230,9 +230,9 @@ mod tests {
     #[test]
     fn one_too_large_to_keep_takes_its_predecessor_with_it() {
         let mut cache = RecordCache::new(RECORD_BYTES * SHARE + 100);
-        cache.keep(&location(1), &stored(b"small"));
+        cache.insert(&location(1), &stored(b"small"));
         assert!(cache.find(&location(1)).is_some());
-        cache.keep(&location(1), &stored(&[0; 100]));
+        cache.insert(&location(1), &stored(&[0; 100]));
         assert!(cache.find(&location(1)).is_none());
     }
 
@@ -240,7 +240,7 @@ mod tests {
     fn it_stays_within_its_bytes_and_keeps_what_is_used() {
         let mut cache = RecordCache::new(RECORD_BYTES * 20);
         for key in 0..200 {
-            cache.keep(&location(key), &stored(b"value"));
+            cache.insert(&location(key), &stored(b"value"));
             assert!(cache.find(&location(0)).is_some(), "{key}");
             assert!(cache.bytes <= cache.bytes_max);
             assert_eq!(cache.records.len(), cache.hand.len());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    held::{Held, hold},
+    held::{Held, encode_record},
     job::{ActiveKey, Caller, Done, GcRequest, Refusal},
     location::Location,
 };
@@ -45,7 +45,7 @@ impl Replica {
                 return self.not_collected(location, caller);
             }
             true => Held::Absent,
-            false => hold(&location.key, version_set.compacted(), false),
+            false => encode_record(&location.key, version_set.compacted(), false),
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, location.clone(), done));

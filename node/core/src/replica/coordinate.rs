@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    held::{Held, hold},
+    held::{Held, encode_record},
     job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
 };
@@ -83,7 +83,7 @@ impl Replica {
                 let before =
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_version());
                 let delta = before.map(|before| version_set.since(before, &named));
-                entry.latest = hold(&location.key, version_set, suspect);
+                entry.latest = encode_record(&location.key, version_set, suspect);
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("just put there")
                 };
@@ -108,7 +108,7 @@ impl Replica {
                     );
                 }
                 if changed {
-                    entry.latest = hold(&location.key, known, suspect);
+                    entry.latest = encode_record(&location.key, known, suspect);
                 }
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("the operation was found in it")
@@ -122,7 +122,7 @@ impl Replica {
                 let waits = if changed {
                     Waits::ForNextWrite
                 } else {
-                    Waits::ForWhatIsThere
+                    Waits::ForPendingWrites
                 };
                 Ok((done, waits))
             }

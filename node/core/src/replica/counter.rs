@@ -5,13 +5,13 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     fallback_shards::LastWrite,
-    held::hold,
+    held::encode_record,
     job::{ActiveKey, Caller, FoldVote, Intent, Refusal, Waits},
     location::Location,
 };
 use crate::model::versions::{
     Actor, Admission, Coordinated, Dot, ReceiveError, Received, Rule, VersionSet, VersionWrite,
-    counter::{Answer, Base, Counter, Counting, End, Increment, Uncounted},
+    counter::{Answer, Base, Counter, CounterRefusal, Counting, End, Increment},
     receive, receive_under,
 };
 
@@ -48,13 +48,13 @@ impl Replica {
             // As in other buckets, a delete without a context removes nothing.
             (None, None) => Ok(()),
         };
-        if admitted == Err(Uncounted::Known) {
+        if admitted == Err(CounterRefusal::Known) {
             return Ok(Coordinated::AlreadyApplied);
         }
         admitted.map_err(Refusal::from)?;
         if self.unanswered.len() >= UNANSWERED_MAX {
             // No increment leaves the list of a shard that has ended.
-            self.renew_epochs();
+            self.retire_actors();
             self.unanswered.clear();
         }
         counter.expire(write.now_ms);
@@ -73,7 +73,8 @@ impl Replica {
             counter.enter_window(actor, fresh);
             let dot = counter.count(
                 actor,
-                (increment, at_ms),
+                increment,
+                at_ms,
                 write.repeated,
                 self.counter_listed,
                 |dot| self.answer_to(dot),
@@ -187,7 +188,7 @@ impl Replica {
     ) -> Waits {
         let base = &vote.base;
         let uuid = self.minter.uuid();
-        self.change_sound(entry, location, caller, |counter| {
+        self.change_undamaged(entry, location, caller, |counter| {
             let is_counting = counter
                 .newest_of(uuid)
                 .is_some_and(|own| base.names.contains(&own));
@@ -207,11 +208,11 @@ impl Replica {
         caller: Caller,
         base: Base,
     ) -> Waits {
-        self.change_sound(entry, location, caller, |counter| counter.commit(base))
+        self.change_undamaged(entry, location, caller, |counter| counter.commit(base))
     }
 
     /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.
-    fn change_sound(
+    fn change_undamaged(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
@@ -228,22 +229,22 @@ impl Replica {
             return Waits::No;
         };
         if sound.and_then(VersionSet::counter) == Some(&counter) {
-            return Waits::ForWhatIsThere;
+            return Waits::ForPendingWrites;
         }
-        entry.latest = hold(&location.key, VersionSet::of_counter(counter), false);
+        entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);
         Waits::ForNextWrite
     }
 }
 
-impl From<Uncounted> for Refusal {
-    fn from(why: Uncounted) -> Self {
+impl From<CounterRefusal> for Refusal {
+    fn from(why: CounterRefusal) -> Self {
         match why {
-            Uncounted::Known | Uncounted::Reused => Self::OpIdReused,
-            Uncounted::TooOld => Self::TooOld,
-            Uncounted::Full => Self::CounterFull,
-            Uncounted::Busy => Self::Limit(Limit::KeyQueue),
-            Uncounted::Behind => Self::BehindContext,
-            Uncounted::Outdated => Self::OutdatedContext,
+            CounterRefusal::Known | CounterRefusal::Reused => Self::OpIdReused,
+            CounterRefusal::TooOld => Self::TooOld,
+            CounterRefusal::Full => Self::CounterFull,
+            CounterRefusal::Busy => Self::Limit(Limit::KeyQueue),
+            CounterRefusal::Behind => Self::BehindContext,
+            CounterRefusal::Outdated => Self::OutdatedContext,
         }
     }
 }

@@ -119,12 +119,13 @@ impl Held {
 }
 
 /// Encodes a key's versions and clock (`version_set`) as its record, and returns that as its new state.
-pub(crate) fn hold(key: &RecordKey, version_set: VersionSet, suspect: bool) -> Held {
-    hold_vote(key, version_set, suspect, None)
+pub(crate) fn encode_record(key: &RecordKey, version_set: VersionSet, suspect: bool) -> Held {
+    encode_with_vote(key, version_set, suspect, None)
 }
 
-/// Encodes a key's versions and clock as its record, like [`hold`], but with this replica's Paxos vote.
-pub(crate) fn hold_vote(
+/// Encodes a key's versions and clock as its record, like [`encode_record`], but with this replica's Paxos
+/// vote.
+pub(crate) fn encode_with_vote(
     key: &RecordKey,
     version_set: VersionSet,
     suspect: bool,
@@ -148,7 +149,7 @@ mod tests {
     fn a_value_is_in_memory_once() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
         let version_set = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
-        let Held::Present(stored) = hold(&key, version_set, false) else {
+        let Held::Present(stored) = encode_record(&key, version_set, false) else {
             panic!("a record is held");
         };
         let (_, sibling) = stored.record.version_set.siblings().next().unwrap();

@@ -76,7 +76,7 @@ impl Replica {
         }
         match waits {
             Waits::No | Waits::ForVote(..) => waits,
-            Waits::ForWhatIsThere | Waits::ForNextWrite => {
+            Waits::ForPendingWrites | Waits::ForNextWrite => {
                 *sync = true;
                 Waits::ForNextWrite
             }

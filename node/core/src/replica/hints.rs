@@ -25,7 +25,7 @@ use crate::{
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_BYTES: usize = 256;
-const RECEIPT_KEY: &[u8] = b"hint-receipt";
+const SYNC_MARKER_KEY: &[u8] = b"hint-sync_marker";
 
 /// What the index knows of one hint.
 #[derive(Clone, Copy, Debug)]
@@ -65,10 +65,10 @@ pub(crate) struct HintSum {
 
 /// Returns a small write that forces a sync of its batch, because the store syncs every write to the
 /// `Meta` table. The sync also covers all earlier writes.
-pub(super) fn receipt() -> Write {
+pub(super) fn sync_marker() -> Write {
     Write::Put {
         table: Table::Meta,
-        key: Bytes::from_static(RECEIPT_KEY),
+        key: Bytes::from_static(SYNC_MARKER_KEY),
         value: Bytes::new(),
     }
 }

@@ -11,7 +11,7 @@ use super::{
     damage::DamageId,
     held::{Held, Stored},
     location::Location,
-    vote::{Agreed, Proposal, Voted},
+    vote::{PaxosDone, Proposal, Voted},
 };
 pub(crate) use crate::model::versions::Refusal;
 use crate::{
@@ -287,7 +287,7 @@ pub(crate) enum Done {
     /// Garbage collection of this record has begun. [`Done::Stored`] follows.
     GcRequest(Arc<Stored>),
     /// The result of a Paxos job on a strong key.
-    Strong(Agreed),
+    Strong(PaxosDone),
     Refused(Refusal),
 }
 
@@ -308,7 +308,7 @@ pub(crate) type Callers = SmallVec<[(Caller, Option<Voted>); 1]>;
 pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
-    pub(crate) remembered: bool,
+    pub(crate) from_cache: bool,
     /// The jobs that have not started, by the operation that may withdraw them.
     pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
     /// Total bytes of the values from other nodes in the queue.
@@ -327,7 +327,7 @@ impl ActiveKey {
     pub(crate) fn cached(held: Held) -> Self {
         Self {
             loading: false,
-            remembered: true,
+            from_cache: true,
             queue: IndexedQueue::new(),
             queued_bytes: 0,
             latest: held.clone(),
@@ -341,7 +341,7 @@ impl ActiveKey {
     pub(crate) fn loading() -> Self {
         Self {
             loading: true,
-            remembered: false,
+            from_cache: false,
             queued_bytes: 0,
             queue: IndexedQueue::new(),
             latest: Held::Absent,
@@ -380,8 +380,8 @@ impl ActiveKey {
     /// True if the record must be read from disk before this job, although it is cached. A peer may
     /// resend a cached state because this node's disk has lost it. So a merge that changes nothing is
     /// acknowledged only if the record is still on disk. What a scan has found is judged by the disk too.
-    pub(crate) fn has_to_look(&self, job: &Job) -> bool {
-        if !self.remembered || !self.writes.is_empty() {
+    pub(crate) fn must_reread(&self, job: &Job) -> bool {
+        if !self.from_cache || !self.writes.is_empty() {
             return false;
         }
         match (job, self.latest.version_set()) {
@@ -418,7 +418,7 @@ pub(crate) enum Waits {
     /// The job changed the record, and waits for the write of that change.
     ForNextWrite,
     /// The job changed nothing, and waits until the present state is durable.
-    ForWhatIsThere,
+    ForPendingWrites,
     /// The job's caller gets this Paxos vote once the vote is on disk. The flag is true if the vote has
     /// changed the record.
     ForVote(Voted, bool),

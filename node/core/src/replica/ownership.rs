@@ -73,7 +73,7 @@ impl Replica {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
             self.fallback_shards.keep(&location.key, hint, record.len());
         }
-        self.take_out(tickets, entry, location, caller, record, None);
+        self.delete_if_unchanged(tickets, entry, location, caller, record, None);
     }
 
     /// Sets the record aside for an operator (quarantines it), if its durable bytes still equal `record`.
@@ -96,7 +96,7 @@ impl Replica {
             key: quarantined.store_key(),
             value: quarantine::wrap(QuarantineReason::Away, record),
         };
-        self.take_out(tickets, entry, location, caller, record, Some(kept));
+        self.delete_if_unchanged(tickets, entry, location, caller, record, Some(kept));
     }
 
     /// Deletes the record, whatever its state.
@@ -110,7 +110,7 @@ impl Replica {
 
     /// Deletes a record, in one batch with the write `with`. Does so only if the record's durable bytes
     /// still equal `record`, or if both are unreadable.
-    fn take_out(
+    fn delete_if_unchanged(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,

@@ -41,7 +41,7 @@ impl Replica {
                 self.done.push_back((caller, location.clone(), done));
             }
             // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
-            _ => return self.work(tickets, location, entry, Some((caller, job))),
+            _ => return self.run_jobs(tickets, location, entry, Some((caller, job))),
         }
         self.entries.insert(location, entry);
     }
@@ -75,7 +75,7 @@ impl Replica {
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
             self.put_back(location, entry);
         } else {
-            self.work(tickets, location, entry, None);
+            self.run_jobs(tickets, location, entry, None);
         }
     }
 

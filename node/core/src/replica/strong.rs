@@ -17,10 +17,10 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     damage::DamageId,
-    held::{Held, hold_vote},
+    held::{Held, encode_with_vote},
     job::{ActiveKey, Caller, Done, Merge, Refusal, Waits},
     location::Location,
-    vote::{Agreed, Proposal, Voted},
+    vote::{PaxosDone, Proposal, Voted},
 };
 use crate::{
     model::versions::{
@@ -36,7 +36,7 @@ use crate::{
 
 impl Done {
     pub(super) const fn voted(voted: Voted) -> Self {
-        Self::Strong(Agreed::Voted(voted))
+        Self::Strong(PaxosDone::Voted(voted))
     }
 }
 
@@ -184,7 +184,7 @@ impl Replica {
         let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         let promised = held.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
-        let known = apply::marks(&held.version_set);
+        let known = apply::ballot_hashes(&held.version_set);
         let (round, base, n) = match proposal.prepared {
             // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
@@ -195,13 +195,19 @@ impl Replica {
             }
             _ => {
                 let above = held.bound.max(proposal.above.unwrap_or(held.bound));
-                return Ok((Done::Strong(Agreed::Unprepared { above, known }), Waits::No));
+                return Ok((
+                    Done::Strong(PaxosDone::Unprepared { above, known }),
+                    Waits::No,
+                ));
             }
         };
         // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
         // is older than the operation ids that the key still remembers.
-        let has_forgotten = base.strong().is_some_and(|strong| strong.forgot_ms > 0);
-        let is_repeated = proposal.commands.iter().any(|command| command.is_elsewhere);
+        let has_forgotten = base.strong().is_some_and(|strong| strong.forgotten_ms > 0);
+        let is_repeated = proposal
+            .commands
+            .iter()
+            .any(|command| command.may_run_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
             return Err(Refusal::Limit(Limit::ClocksCompared));
         }
@@ -210,8 +216,9 @@ impl Replica {
         let floor = proposal.version_floor.of_key(version_min);
         let (next, answers) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
-        let next = next
-            .or_else(|| is_prepared.then(|| apply::renewed(&base, ballot, floor, proposal.now_ms)));
+        let next = next.or_else(|| {
+            is_prepared.then(|| apply::reproposed(&base, ballot, floor, proposal.now_ms))
+        });
         let changed = next.is_some();
         let delta = next.as_ref().map(|next| next.since(&base, &[]));
         // If the operations changed nothing, the proposer asks the other owners to accept the present
@@ -230,7 +237,7 @@ impl Replica {
         let ballot = stored.record.version_set.ballot().unwrap_or(ballot);
         let delta =
             delta.and_then(|delta| format::encode_delta(&location.key, delta, stored.bytes.len()));
-        let done = Done::Strong(Agreed::Proposed {
+        let done = Done::Strong(PaxosDone::Proposed {
             stored,
             delta,
             answers,
@@ -259,7 +266,12 @@ impl Replica {
 
     /// Stores a strong key's state from a repair or range transfer, if its ballot is above the local
     /// one. It counts as accepted in Paxos only if this replica has promised no higher round.
-    pub(super) fn copy(&self, entry: &mut ActiveKey, location: &Location, merge: Merge) -> Waits {
+    pub(super) fn store_copy(
+        &self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        merge: Merge,
+    ) -> Waits {
         let Some(held) = self.votable(entry, location) else {
             return copy_over_damage(entry, location, merge.incoming);
         };
@@ -269,7 +281,7 @@ impl Replica {
         let accepted = held.vote.is_some_and(|vote| vote.accepted);
         let newer = ours < theirs;
         if !newer && (ours != theirs || accepted || !may) {
-            return Waits::ForWhatIsThere;
+            return Waits::ForPendingWrites;
         }
         let vote = if may {
             theirs.map(|ballot| KeyVote {
@@ -325,7 +337,7 @@ fn set_vote(entry: &mut ActiveKey, location: &Location, state: VersionSet, vote:
             "a promise never falls"
         );
     }
-    entry.latest = hold_vote(&location.key, state, false, vote);
+    entry.latest = encode_with_vote(&location.key, state, false, vote);
 }
 
 fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
@@ -336,8 +348,8 @@ fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
 /// replica does not vote on the key until the record is recovered from all other owners.
 fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: VersionSet) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
-        return Waits::ForWhatIsThere;
+        return Waits::ForPendingWrites;
     }
-    entry.latest = hold_vote(&location.key, incoming, true, None);
+    entry.latest = encode_with_vote(&location.key, incoming, true, None);
     Waits::ForNextWrite
 }

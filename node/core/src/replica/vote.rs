@@ -49,7 +49,7 @@ pub(crate) enum Voted {
 
 /// The result of a job on a strong key.
 #[derive(Debug)]
-pub(crate) enum Agreed {
+pub(crate) enum PaxosDone {
     /// This replica's vote. A promise or an accepted state is on disk.
     Voted(Voted),
     /// The local replica has computed the new state, and an answer for each operation. Its Paxos vote

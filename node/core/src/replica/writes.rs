@@ -130,7 +130,7 @@ impl Replica {
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn handle_full(&mut self, tickets: &mut u64, ticket: Ticket) {
-        self.renew_epochs();
+        self.retire_actors();
         match self.ended(ticket) {
             (StoreWork::Lease { .. }, _) => self.extending = false,
             (StoreWork::Key, location) => {

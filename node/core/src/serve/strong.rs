@@ -135,7 +135,7 @@ pub(crate) fn got(
     let live = state
         .siblings()
         .filter(|(_, sibling)| sibling.value.is_some());
-    let number = state.strong().map_or(0, |strong| strong.version);
+    let number = state.version_number().unwrap_or(0);
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     GetReply {
         siblings: live

@@ -259,7 +259,7 @@ fn strong(
         expires_at_ms: timing.expires_at_ms,
         // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
-        is_elsewhere: timing.retry,
+        may_run_elsewhere: timing.retry,
         anchor: if timing.retry {
             apply::Anchor::Nothing
         } else {

@@ -177,7 +177,7 @@ fn folding() -> (Fixture, String) {
     };
     counter.enter_window(actor, End::NEVER);
     counter
-        .count(actor, (increment, 1), true, 1, |_| Answer::Acknowledged)
+        .count(actor, increment, 1, true, 1, |_| Answer::Acknowledged)
         .unwrap();
     let state = VersionSet::of_counter(counter);
     fixture.plant(&key, record(&record_key, state.clone()));

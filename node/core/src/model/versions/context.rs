@@ -16,7 +16,7 @@ use super::{
     clock::Clock,
     codec::{self, Malformed, Reader},
     dot::OpId,
-    mode::counter::state::{FoldRound, Mark, Seen},
+    mode::counter::state::{FoldRound, Seen, Tally},
     stamp::Stamp,
 };
 use crate::model::key::RecordKey;
@@ -138,8 +138,8 @@ impl ContextKey {
                 out.put_u64_le(round.epoch);
                 out.put_u64_le(round.number);
             }
-            for (_, mark) in &counter.shards {
-                codec::put_signed(&mut out, mark.total);
+            for (_, tally) in &counter.shards {
+                codec::put_signed(&mut out, tally.total);
             }
         }
         let mac = self.mac(cluster, key, &out);
@@ -240,7 +240,7 @@ fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malforme
     // The first entry of the clock belongs to the base.
     let shards = clock.iter().skip(1).map(|(actor, n)| {
         let total = reader.signed()?;
-        Ok((actor, Mark { n, total }))
+        Ok((actor, Tally { n, total }))
     });
     Ok(Seen {
         shards: shards.collect::<Result<_, _>>()?,

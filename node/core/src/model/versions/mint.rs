@@ -19,15 +19,14 @@ use super::{
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
 };
 
-/// How many actor epochs a node reserves with one durable write. An epoch makes a version-vector id of
-/// the node unique, and each new key uses one.
+/// How many actor epochs a node reserves with one durable write. Each new key uses one.
 pub const EPOCH_LEASE: u64 = 10_000;
 
-/// The node reserves more actor epochs (numbers for its version-vector ids) when fewer than this are left.
+/// The node reserves more actor epochs when fewer than this are left.
 const EPOCHS_LOW: u64 = EPOCH_LEASE / 5;
 
-/// Hands out actor epochs: the numbers that, with the node's UUID, form unique version-vector ids. Each
-/// is used once, and comes from a range reserved on disk (the *lease*).
+/// Hands out actor epochs: the numbers that, with the node's UUID, form an [`Actor`]. Each is used once,
+/// and comes from a range reserved on disk (the *lease*).
 #[derive(Debug)]
 pub struct Minter {
     uuid: NodeUuid,
@@ -36,8 +35,8 @@ pub struct Minter {
     lease_end: u64,
 }
 
-/// Error: the node cannot create a new version-vector id. All numbers (epochs) that it has reserved on
-/// disk are used, and the next reservation is not durable yet.
+/// Error: the node cannot create a new actor. All epochs that it has reserved on disk are used, and the
+/// next reservation is not durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("all leased key epochs are used and the next lease is not durable yet")]
 pub struct LeaseExhausted;
@@ -66,21 +65,19 @@ impl Minter {
         self.uuid
     }
 
-    /// The first actor epoch (number for version-vector ids) of this process. Lower epochs belong to
-    /// earlier processes.
+    /// The first actor epoch of this process. Lower epochs belong to earlier processes.
     #[must_use]
     pub const fn boot_epoch(&self) -> u64 {
         self.boot_epoch
     }
 
-    /// The exclusive end of the range of actor epochs (numbers for version-vector ids) that is reserved
-    /// on disk.
+    /// The exclusive end of the range of actor epochs that is reserved on disk.
     #[must_use]
     pub const fn lease_end(&self) -> u64 {
         self.lease_end
     }
 
-    /// Returns an actor epoch (a number for a version-vector id) that this data directory has never used.
+    /// Returns an actor epoch that this data directory has never used.
     ///
     /// # Errors
     ///
@@ -188,7 +185,7 @@ pub enum Coordinated {
         dot: Dot,
         /// The new state of the key, to be stored and replicated.
         version_set: VersionSet,
-        /// Why the node took a new version-vector id (actor) for this write. None if it kept its previous id.
+        /// Why the node took a new actor for this write. None if it kept its previous one.
         rule: Option<Rule>,
     },
     /// The same request was applied before. Its version may have been superseded since.
@@ -198,7 +195,7 @@ pub enum Coordinated {
     /// The request is so old that it may be a duplicate: the key no longer remembers the ids of
     /// operations from that time.
     TooOld,
-    /// The write needs a new version-vector id (actor), but all reserved ids are used. Nothing changed.
+    /// The write needs a new actor, but all reserved epochs are used. Nothing changed.
     LeaseExhausted,
 }
 
@@ -216,7 +213,7 @@ pub fn coordinate(
 }
 
 /// Applies a write to this node's state of the key, like [`coordinate`]. But here the caller decides
-/// whether the node takes a new version-vector id (actor): it does if `rule` is `Some`.
+/// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
 pub fn coordinate_under(
     rule: Option<Rule>,
@@ -284,9 +281,9 @@ pub struct Received {
     pub changed: bool,
     /// True if the merged state is identical to the received state.
     pub as_sent: bool,
-    /// True if the node took a new version-vector id (actor) for the key, because the received state
-    /// had a dot of this node that the local state lacked (`Rule::Received`).
-    pub rule3: bool,
+    /// True if the node took a new actor for the key, because the received state had a dot of this node
+    /// that the local state lacked (`Rule::Received`).
+    pub took_new_actor: bool,
 }
 
 /// Why a received state was not merged. The local state is unchanged.
@@ -295,8 +292,7 @@ pub enum ReceiveError {
     /// Two replicas hold different versions under one dot.
     #[error(transparent)]
     EqualDotsDiffer(#[from] EqualDotsDiffer),
-    /// The merge needs a new version-vector id (actor), but all reserved ids are used. Retry after more
-    /// are reserved.
+    /// The merge needs a new actor, but all reserved epochs are used. Retry after more are reserved.
     #[error(transparent)]
     LeaseExhausted(#[from] LeaseExhausted),
 }
@@ -355,8 +351,8 @@ pub fn receive_under(
         None => !version_set.clock().is_empty(),
     };
     if rule.is_some() {
-        // Take the new version-vector id (actor) now: add its first dot to the clock, without a
-        // version. This node's next write to the key continues under that id.
+        // Take the new actor now: add its first dot to the clock, without a version. This node's next write
+        // to the key continues under that actor.
         version_set.cover(minter.fresh()?);
         changed = true;
     }
@@ -364,6 +360,6 @@ pub fn receive_under(
         version_set,
         changed,
         as_sent: as_sent && rule.is_none(),
-        rule3: rule.is_some(),
+        took_new_actor: rule.is_some(),
     })
 }

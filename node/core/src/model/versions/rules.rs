@@ -16,8 +16,8 @@ use super::clock::Clock;
 /// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
-    /// An earlier process created this node's current version-vector id for the key. A power cut may
-    /// have undone a write under that id which other replicas already have.
+    /// An earlier process created this node's current actor for the key. A power cut may have undone a
+    /// write under that actor which other replicas already have.
     Restart = 0,
     /// The key is absent or unreadable here. The node may have held it before.
     Absent = 1,
@@ -28,14 +28,14 @@ pub enum Rule {
     Received = 3,
 }
 
-/// True if an earlier process created this node's newest version-vector id (actor) for the key. `local`
-/// is that actor's (epoch, counter), and `boot_epoch` is this process's first epoch.
+/// True if an earlier process created this node's newest actor for the key. `local` is that actor's (epoch,
+/// counter), and `boot_epoch` is this process's first epoch.
 #[must_use]
 pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
     local.0 > 0 && local.0 < boot_epoch
 }
 
-/// True if this node has no readable state of the key, and so needs a new version-vector id (actor).
+/// True if this node has no readable state of the key, and so needs a new actor.
 #[must_use]
 pub fn absent(local: Option<&Clock>) -> bool {
     local.is_none()
@@ -55,8 +55,8 @@ pub fn received(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
     local.unwrap_or((0, 0)) < incoming
 }
 
-/// Returns why node `uuid` must take a new version-vector id (actor) to coordinate a write. None if it
-/// may keep its current id.
+/// Returns why node `uuid` must take a new actor to coordinate a write. None if it may keep its current
+/// one.
 #[must_use]
 pub fn coordinating(
     uuid: NodeUuid,
@@ -77,8 +77,7 @@ pub fn coordinating(
     }
 }
 
-/// Returns `Rule::Received` if node `uuid` must take a new version-vector id (actor) to merge
-/// `incoming` into `local`.
+/// Returns `Rule::Received` if node `uuid` must take a new actor to merge `incoming` into `local`.
 #[must_use]
 pub fn receiving(uuid: NodeUuid, local: Option<&Clock>, incoming: &Clock) -> Option<Rule> {
     let ours = local.map(|clock| clock.highest(uuid));

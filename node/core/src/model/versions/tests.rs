@@ -3,14 +3,15 @@
 mod admission;
 mod codec;
 mod contexts;
+mod dead;
 mod deltas;
 mod digest;
 mod examples;
 mod expiry;
-mod latest;
 mod laws;
 mod leases;
+mod lww;
 mod model;
 mod removals;
+mod requests;
 pub(crate) mod sample;
-mod spent;

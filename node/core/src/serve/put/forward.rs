@@ -66,7 +66,7 @@ pub(crate) struct Coordinators {
     fallbacks: Fallbacks,
     /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
     /// first.
-    is_strong: bool,
+    are_proposers: bool,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
     is_slow_here: bool,
 }
@@ -82,7 +82,7 @@ impl Coordinators {
             } else {
                 Fallbacks::None
             },
-            is_strong: false,
+            are_proposers: false,
             is_slow_here: false,
         }
     }
@@ -98,7 +98,7 @@ impl Coordinators {
     /// Returns the owners of a strong key.
     pub(crate) fn strong(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
-            is_strong: true,
+            are_proposers: true,
             ..Self::eventual(cx, record_key, false)
         }
     }
@@ -242,7 +242,7 @@ impl ForwardOp {
             |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
         let replicas = &self.coordinators.owners;
         let mut order = cx.by_speed(replicas);
-        if self.coordinators.is_strong {
+        if self.coordinators.are_proposers {
             order.sort_by_key(|node| self.rank(cx, *node));
             // Only a proposer in the home site has a local majority. That outranks the last proposer.
             if let Some(home) = cx.cluster.home_site(replicas) {
@@ -295,7 +295,7 @@ impl ForwardOp {
     /// owner. This node will then soon know the new owners.
     fn may_have_switched(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx.cluster.others(&self.coordinators.record_key);
-        self.coordinators.is_strong
+        self.coordinators.are_proposers
             && self.refused.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
             && !next_owners.is_empty()
@@ -316,7 +316,7 @@ impl ForwardOp {
     fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
-        if self.coordinators.is_strong {
+        if self.coordinators.are_proposers {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
             // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
             // then old enough to be treated as a retry.
@@ -327,7 +327,7 @@ impl ForwardOp {
             let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);
             return rpc_timeout.saturating_mul(turns);
         }
-        if self.coordinators.is_strong {
+        if self.coordinators.are_proposers {
             return rpc_timeout;
         }
         rpc_timeout.min(share.max(cx.limits.replica_limit_min))
@@ -399,7 +399,7 @@ impl ForwardOp {
         mut response: Response,
     ) -> Flow {
         let attempt = (id, from);
-        if self.coordinators.is_strong
+        if self.coordinators.are_proposers
             && matches!(&response, Response::Error(error) if is_condition(error.code))
         {
             // For a strong key, only a retry stores its failed condition as the operation's outcome. So
@@ -430,7 +430,7 @@ impl ForwardOp {
                 return self.wait();
             }
         }
-        if self.coordinators.is_strong
+        if self.coordinators.are_proposers
             && let Response::Error(error) = &response
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
             && cx.now.mono < self.deadline

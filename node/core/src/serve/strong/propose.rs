@@ -32,11 +32,11 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRefusal, Round,
-                apply::{Anchor, OpAnswer, StrongCommand, marks},
+                apply::{Anchor, OpAnswer, StrongCommand, ballot_hashes},
             },
         },
     },
-    replica::{Agreed, Done, Job, OpHandle, Proposal, Refusal, Stored, Voted},
+    replica::{Done, Job, OpHandle, PaxosDone, Proposal, Refusal, Stored, Voted},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
@@ -322,7 +322,7 @@ impl ProposeOp {
         {
             let accepted = self.voters(Vote::Granted);
             let state = &stored.record.version_set;
-            self.known = Some(marks(state));
+            self.known = Some(ballot_hashes(state));
             for (write, answer) in writes.drain() {
                 let response = self.response(cx, &write.command, answer, state, &accepted);
                 cx.reply(write.origin, response);
@@ -371,7 +371,7 @@ impl ProposeOp {
                     writes.drain().map(|(write, _)| write).collect();
                 for write in &mut writes {
                     write.sent = true;
-                    write.command.is_elsewhere = true;
+                    write.command.may_run_elsewhere = true;
                 }
                 writes
             }
@@ -443,7 +443,7 @@ impl ProposeOp {
             OpAnswer::Done(OpOutcome::Refused(why)) => {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
-                    definite: command.is_elsewhere,
+                    definite: command.may_run_elsewhere,
                     ..refused(why, &shown)
                 });
             }
@@ -464,9 +464,7 @@ impl ProposeOp {
                 });
             }
         };
-        let is_last = state
-            .strong()
-            .is_some_and(|strong| strong.version == number);
+        let is_last = state.version_number() == Some(number);
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
             context: seal(cx, &self.record_key, number),
@@ -517,7 +515,7 @@ impl ProposeOp {
     fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         let me = cx.cluster.me;
         match done {
-            Done::Strong(Agreed::Proposed {
+            Done::Strong(PaxosDone::Proposed {
                 stored,
                 delta,
                 answers,
@@ -548,7 +546,7 @@ impl ProposeOp {
                 self.send_accepts(cx, &state, delta.as_ref());
                 self.wait()
             }
-            Done::Strong(Agreed::Unprepared { above, known }) => {
+            Done::Strong(PaxosDone::Unprepared { above, known }) => {
                 self.requeue();
                 for write in self.waiting.iter_mut() {
                     write.arrived_after(&known);
@@ -561,7 +559,7 @@ impl ProposeOp {
                 }
                 self.prepare(cx, above)
             }
-            Done::Strong(Agreed::Voted(voted)) => {
+            Done::Strong(PaxosDone::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
                     (Voted::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
                         .record

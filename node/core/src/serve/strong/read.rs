@@ -297,7 +297,7 @@ impl StrongReadOp {
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
             // Write the tombstone before answering, so that no node with a slower clock shows the
             // value again.
-            let version = state.strong().map(|strong| strong.version);
+            let version = state.version_number();
             return self.propose(cx, Update::Expire, version);
         }
         let asked = self.states.asked().count();

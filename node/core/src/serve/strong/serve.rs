@@ -10,7 +10,7 @@ use crate::{
         strong::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
-    replica::{Agreed, Caller, Done, Job, Refusal, Voted},
+    replica::{Caller, Done, Job, PaxosDone, Refusal, Voted},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -47,7 +47,7 @@ pub(crate) fn request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongR
 /// Sends this replica's vote to the proposer, once the vote is on disk.
 pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, record_key: &RecordKey, done: Done) {
     match done {
-        Done::Strong(Agreed::Voted(voted)) if cx.may_vote(record_key) => {
+        Done::Strong(PaxosDone::Voted(voted)) if cx.may_vote(record_key) => {
             answer(cx, to, id, voted, record_key);
         }
         Done::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),

@@ -4,7 +4,7 @@
 //! shards: actor | newest state | deleted state | end | forgotten time | listed: (n, id, amount, time)
 //! duplicates:  id | amount | time | dots
 //! base:   (end, sum) of each window | actors | time | round
-//! voted | wiped | time of the last delete | latest end that has passed
+//! voted | base_deleted | time of the last delete | latest end that has passed
 //! ```
 //!
 //! The `n` and the time of a listed increment are differences from the one before.
@@ -15,7 +15,7 @@ use quorate_ring::NodeUuid;
 use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{Base, Counter, Duplicate, End, FoldRound, Increment, Listed, Mark, Shard},
+    counter::{Base, Counter, Duplicate, End, FoldRound, Increment, Listed, Shard, Tally},
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
@@ -53,7 +53,7 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
     put_count(out, base.names.len());
     base.names.iter().for_each(|actor| put_actor(out, *actor));
     put_varint(out, base.upto_ms);
-    for round in [base.round, counter.voted, counter.wiped] {
+    for round in [base.round, counter.voted, counter.base_deleted] {
         put_varint(out, round.epoch);
         put_varint(out, round.number);
     }
@@ -87,16 +87,16 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
             upto_ms,
         },
         voted: round(reader)?,
-        wiped: round(reader)?,
+        base_deleted: round(reader)?,
         deleted_ms: reader.varint()?,
         expired: end(reader)?,
     })
 }
 
 fn put_shard(out: &mut BytesMut, shard: &Shard) {
-    for mark in [shard.now, shard.deleted] {
-        put_varint(out, mark.n);
-        put_signed(out, mark.total);
+    for tally in [shard.now, shard.deleted] {
+        put_varint(out, tally.n);
+        put_signed(out, tally.total);
     }
     put_end(out, shard.end);
     put_varint(out, shard.forgotten_ms);
@@ -111,13 +111,13 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
 }
 
 fn shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
-    let mut mark = || {
+    let mut tally = || {
         let n = reader.varint()?;
         let total = reader.signed()?;
-        Ok(Mark { n, total })
+        Ok(Tally { n, total })
     };
-    let now = mark()?;
-    let deleted = mark()?;
+    let now = tally()?;
+    let deleted = tally()?;
     let end = end(reader)?;
     let forgotten_ms = reader.varint()?;
     let mut n = 0_u64;

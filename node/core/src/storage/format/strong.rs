@@ -72,7 +72,7 @@ pub(super) fn page(strong: &Strong) -> Bytes {
 pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.touched_ms);
-    codec::put_varint(out, strong.forgot_ms);
+    codec::put_varint(out, strong.forgotten_ms);
     let tail = &strong.ops[paged(strong.ops.len())..];
     put_ops(out, tail, strong.version, strong.touched_ms);
 }
@@ -86,10 +86,10 @@ fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: 
             OpOutcome::Applied { number: None, .. } => APPLIED,
             OpOutcome::Applied { .. } => COUNTED,
         };
-        let same = before.replace(known.mark) == Some(known.mark);
+        let same = before.replace(known.ballot_hash) == Some(known.ballot_hash);
         out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
         if !same {
-            out.put_u64_le(known.mark);
+            out.put_u64_le(known.ballot_hash);
         }
         out.put_slice(&known.op.to_bytes());
         out.put_u32_le(known.request_hash);
@@ -108,7 +108,7 @@ fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: 
 pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong, Malformed> {
     let version = reader.varint()?;
     let touched_ms = reader.varint()?;
-    let forgot_ms = reader.varint()?;
+    let forgotten_ms = reader.varint()?;
     let mut ops = Vec::new();
     let mut writers = Arc::default();
     if !page.is_empty() {
@@ -128,7 +128,7 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
         version,
         ops,
         writers,
-        forgot_ms,
+        forgotten_ms,
         touched_ms,
     })
 }
@@ -142,12 +142,14 @@ fn read_ops(
     let mut ops: Vec<KnownOp> = Vec::with_capacity(count);
     for _ in 0..count {
         let code = reader.byte()?;
-        let before = ops.last().map(|known| known.mark);
-        let mark = if code & SAME_BALLOT != 0 {
+        let before = ops.last().map(|known| known.ballot_hash);
+        let ballot_hash = if code & SAME_BALLOT != 0 {
             before.ok_or(Malformed)?
         } else {
-            let mark = u64::from_le_bytes(reader.array()?);
-            (before != Some(mark)).then_some(mark).ok_or(Malformed)?
+            let ballot_hash = u64::from_le_bytes(reader.array()?);
+            (before != Some(ballot_hash))
+                .then_some(ballot_hash)
+                .ok_or(Malformed)?
         };
         let op = OpHash::from_bytes(reader.array()?);
         let request_hash = u32::from_le_bytes(reader.array()?);
@@ -170,7 +172,7 @@ fn read_ops(
             op,
             request_hash,
             outcome,
-            mark,
+            ballot_hash,
             sent_ms,
         });
     }

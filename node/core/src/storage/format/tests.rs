@@ -84,7 +84,7 @@ fn golden_strong() -> Record {
         condition,
         expires_at_ms: Some(1_800_000_000_000),
         value_bytes_max: 100,
-        is_elsewhere: true,
+        may_run_elsewhere: true,
         anchor: Anchor::Nothing,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
@@ -269,11 +269,11 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
     ];
     // Draw from only three ballot hashes, so that some consecutive operations share one.
     let op = (any::<(u64, u32, u64)>(), 0..3_u64, outcome).prop_map(
-        |((op, request_hash, sent_ms), mark, outcome)| KnownOp {
+        |((op, request_hash, sent_ms), ballot_hash, outcome)| KnownOp {
             op: OpHash::new(op),
             request_hash,
             outcome,
-            mark,
+            ballot_hash,
             sent_ms,
         },
     );
@@ -283,7 +283,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
             .prop_flat_map(move |count| prop::collection::vec(op.clone(), count)),
     )
         .prop_map(|(numbers, ops)| {
-            let [version, forgot_ms, touched_ms] = numbers;
+            let [version, forgotten_ms, touched_ms] = numbers;
             let last = golden_strong().version_set;
             let (_, sibling) = last.siblings().next().expect("it has one version");
             let strong = Strong {
@@ -291,7 +291,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
                 // Only a key with a page has writers.
                 writers: ops.get(40..).unwrap_or_default().into(),
                 ops,
-                forgot_ms,
+                forgotten_ms,
                 touched_ms,
             };
             VersionSet::of_strong(

@@ -7,7 +7,7 @@
 //! would take most of the time. So a page may cover several leaves, while few other records lie between them.
 
 use bytes::Bytes;
-use quorate_ring::{NodeUuid, Placement};
+use quorate_ring::Placement;
 
 use super::forest::edge;
 use crate::{
@@ -342,7 +342,7 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::NodeId;
+    use quorate_ring::{NodeId, NodeUuid};
 
     use super::*;
     use crate::{

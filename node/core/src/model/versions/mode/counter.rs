@@ -1,10 +1,10 @@
 //! Counters: integers that count on both sides of a network partition, count a retry once, and can be
 //! deleted. A write needs what its node remembers of earlier ones, so `replica::counter` applies it.
 //!
-//! The [`Counter`] is the whole state; version and clock are computed from it.
-//! So the rest of the node sees one version: the decimal value, or a tombstone. The dot of that version
-//! holds a hash of the whole state. Digests, Merkle trees and read repair compare dots, and thus notice
-//! duplicates and marks too, which change without the clock.
+//! The [`Counter`] is the whole state; version and clock are computed from it. So the rest of the node sees
+//! one version: the decimal value, or a tombstone. The dot of that version holds a hash of the whole state.
+//! Digests, Merkle trees and read repair compare dots, and thus notice duplicates and deletes too, which
+//! change without the clock.
 //!
 //! The version expires with the counter's last window. Its value changes when an earlier window ends, so
 //! whoever shows it to a client takes it from [`VersionSet::at`].
@@ -21,8 +21,8 @@ use quorate_wire::{BucketInfo, Condition, ErrorBody, Update, WriteRequest};
 pub(crate) use self::window::Counting;
 pub use self::{
     state::{
-        Answer, Base, Counter, DUPLICATES_MAX, Duplicate, End, FoldRound, Increment, Listed, Mark,
-        Seen, Shard, Uncounted, Windows,
+        Answer, Base, Counter, CounterRefusal, DUPLICATES_MAX, Duplicate, End, FoldRound,
+        Increment, Listed, Seen, Shard, Tally, Windows,
     },
     window::Lifetime,
 };

@@ -121,13 +121,13 @@ impl VersionSet {
         for (_, loser) in &losers {
             self.recent.remember(superseded(loser, issued_ms));
         }
-        self.recall_live();
+        self.unlist_live_op();
         self.recent.forget_oldest(self.last_write_ms());
     }
 
     pub(super) fn sync_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         let mut changed = self.sync_causal(other, Self::keep_latest)?;
-        changed |= self.recall_live();
+        changed |= self.unlist_live_op();
         changed |= self.sync_forgotten(other);
         Ok(changed)
     }
@@ -161,7 +161,7 @@ impl VersionSet {
 
     /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
     /// is listed if a retried write created two versions, and the second one is the last write.
-    fn recall_live(&mut self) -> bool {
+    fn unlist_live_op(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent.remove(op))
     }

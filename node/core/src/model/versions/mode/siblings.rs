@@ -1,9 +1,9 @@
 //! The default mode: concurrent versions are all kept, as siblings.
 //!
-//! A write replaces only the versions in its context, so that no value is lost. Clients that write
-//! without contexts would therefore accumulate tombstones and expired values without end. These *spent*
-//! versions have no value to lose, so the coordinator drops them whenever it creates a version. The clock
-//! still covers them, so a merge drops them on the other replicas too.
+//! A write replaces only the versions in its context, so that no value is lost. Clients that write without
+//! contexts would therefore accumulate tombstones and expired values without end. These *dead* versions
+//! have no value to lose, so the coordinator drops them whenever it creates a version. The clock still
+//! covers them, so a merge drops them on the other replicas too.
 
 pub(crate) mod renewal;
 
@@ -84,7 +84,7 @@ pub(super) fn add_admitted(
         count: admission.siblings_max,
         bytes: admission.siblings_bytes_max,
     };
-    let pruned = local.and_then(|local| local.without_spent(write.now_ms, kept));
+    let pruned = local.and_then(|local| local.without_dead(write.now_ms, kept));
     coordinate(pruned.as_ref().or(local), minter, write)
 }
 
@@ -213,16 +213,16 @@ impl VersionSet {
         now_ms: u64,
     ) -> bool {
         let Context { clock, seen, .. } = context;
-        let is_news = self.knows(op) == Some(0)
+        let is_new = self.knows(op) == Some(0)
             && self.mode == ModeState::Siblings
             && seen.iter().any(|op| !self.recent.holds(op.hash()))
             && self.clock.dominates(clock)
             && self.siblings().all(|(dot, _)| !clock.covers(dot))
             && self.siblings().any(|(_, live)| !seen.contains(&live.op));
-        if is_news {
+        if is_new {
             self.discard(context, issued_ms, now_ms);
         }
-        is_news
+        is_new
     }
 
     /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop.
@@ -230,25 +230,25 @@ impl VersionSet {
     /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
     #[must_use]
-    pub(crate) fn without_spent(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
-        let is_spent = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
-        let mut spent: Vec<_> = self.siblings.iter().filter(is_spent).collect();
-        if spent.is_empty() {
+    pub(crate) fn without_dead(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
+        let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
+        let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
+        if dead.is_empty() {
             return None;
         }
         // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
         // are never kept.
-        spent.sort_by_key(|(dot, sibling)| {
+        dead.sort_by_key(|(dot, sibling)| {
             let expires = sibling.expires_at_ms.filter(|_| sibling.value.is_some());
             (Reverse(expires), *dot)
         });
         let mut bytes = 0;
-        let stays = spent.iter().take(kept.count).take_while(|(_, sibling)| {
+        let stays = dead.iter().take(kept.count).take_while(|(_, sibling)| {
             bytes += sibling.value.as_ref().map_or(0, Bytes::len);
             sibling.value.is_some() && bytes <= kept.bytes
         });
         let stays = stays.count();
-        let gone = spent.split_off(stays);
+        let gone = dead.split_off(stays);
         self.without(&gone)
     }
 
@@ -278,10 +278,10 @@ impl VersionSet {
         while index < siblings.len() {
             let (earlier, later) = siblings.split_at(index);
             let (_, this) = &later[0];
-            let twin = earlier
+            let duplicate = earlier
                 .iter()
-                .any(|(_, other)| other.op == this.op && is_twin(other, this));
-            if twin {
+                .any(|(_, other)| other.op == this.op && is_duplicate(other, this));
+            if duplicate {
                 siblings.remove(index);
             } else {
                 index += 1;
@@ -291,7 +291,7 @@ impl VersionSet {
 }
 
 /// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
-fn is_twin(one: &Sibling, other: &Sibling) -> bool {
+fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
     let expired = one.is_expired_form() || other.is_expired_form();
     let is_equal = one.value == other.value && one.content_type == other.content_type;
     is_equal || (expired && one.request_hash == other.request_hash)

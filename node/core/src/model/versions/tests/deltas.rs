@@ -78,7 +78,7 @@ fn increment(id: u128) -> StrongCommand {
         condition: Condition::None,
         expires_at_ms: None,
         value_bytes_max: 100,
-        is_elsewhere: false,
+        may_run_elsewhere: false,
         anchor: Anchor::Now,
         sent_ms: 0,
         keeps_expiry: false,

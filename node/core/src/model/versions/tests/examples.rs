@@ -121,11 +121,11 @@ fn an_id_used_for_another_request_is_refused() {
 #[test]
 fn a_retry_at_another_coordinator_collapses_into_one_version() {
     let one = put(None, &mut minter(1), 1, &[], Some("one"));
-    let twin = put(None, &mut minter(2), 1, &[], Some("one"));
-    let merged = synced(&one, &twin);
+    let duplicate = put(None, &mut minter(2), 1, &[], Some("one"));
+    let merged = synced(&one, &duplicate);
     assert_eq!(values(&merged), ["one"]);
-    assert_eq!(synced(&twin, &one), merged);
-    assert_eq!(synced(&merged, &twin), merged);
+    assert_eq!(synced(&duplicate, &one), merged);
+    assert_eq!(synced(&merged, &duplicate), merged);
 }
 
 #[test]
@@ -133,12 +133,12 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
     let mut a = minter(1);
     let mut b = minter(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
-    let twin = put(None, &mut b, 1, &[], Some("one"));
-    let replaced = put(Some(&twin), &mut b, 2, &[&twin], Some("two"));
+    let duplicate = put(None, &mut b, 1, &[], Some("one"));
+    let replaced = put(Some(&duplicate), &mut b, 2, &[&duplicate], Some("two"));
     assert_eq!(values(&synced(&replaced, &one)), ["two"]);
     assert_eq!(values(&synced(&one, &replaced)), ["two"]);
     // The writer has read the version that a retry created, but the coordinator holds only the original.
-    let crossed = put(Some(&one), &mut a, 2, &[&twin], Some("two"));
+    let crossed = put(Some(&one), &mut a, 2, &[&duplicate], Some("two"));
     assert_eq!(values(&crossed), ["two"]);
 }
 
@@ -210,7 +210,7 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
     let mut a = minter(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let received = receive(None, one.clone(), &mut a).expect("nothing conflicts");
-    assert!(received.rule3 && received.changed);
+    assert!(received.took_new_actor && received.changed);
     let actor = Actor {
         uuid: uuid(1),
         epoch: 2,
@@ -220,7 +220,7 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
     let next = put(Some(&received.version_set), &mut a, 2, &[], Some("two"));
     assert!(next.siblings().any(|(dot, _)| dot == Dot { actor, n: 2 }));
     let again = receive(Some(&next), one.clone(), &mut a).expect("nothing conflicts");
-    assert!(!again.rule3 && !again.changed);
+    assert!(!again.took_new_actor && !again.changed);
 }
 
 #[test]

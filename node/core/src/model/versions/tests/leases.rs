@@ -1,5 +1,4 @@
-//! Tests that a `Minter` hands out each actor epoch (number for a version-vector id) only once, and
-//! only from a range reserved on disk.
+//! Tests that a `Minter` hands out each actor epoch only once, and only from a range reserved on disk.
 
 use proptest::prelude::*;
 

@@ -18,7 +18,7 @@ pub(crate) fn uuid(node: u8) -> NodeUuid {
     NodeUuid::new(u128::from(node) << 96 | 0xabcd)
 }
 
-/// Returns the generator of version-vector ids for a test node that has never restarted.
+/// Returns the generator of actors for a test node that has never restarted.
 pub(crate) fn minter(node: u8) -> Minter {
     Minter::new(uuid(node), 1, 10_001)
 }

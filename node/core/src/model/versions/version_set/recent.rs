@@ -3,9 +3,9 @@
 //! The list is limited by count and by age, and ids that leave it go to the writer table, which is stored
 //! among them. Forgetting an id can bring back a duplicate, but cannot lose a version.
 //!
-//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which
-//! writes change, and an immutable *page*, which they share. Now and then the tail is *folded* into a new
-//! page, and only then are ids forgotten.
+//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which writes
+//! change, and an immutable *page*, which they share. Now and then the tail is *flushed* into a new page,
+//! and only then are ids forgotten.
 
 mod page;
 
@@ -24,7 +24,7 @@ use crate::model::versions::{
 /// than [`RECENT_WINDOW_MS`].
 pub const RECENT_MIN: usize = 64;
 
-/// A fold keeps at most this many ids of superseded operations, besides the writer table.
+/// A flush keeps at most this many ids of superseded operations, besides the writer table.
 pub const RECENT_MAX: usize = 1_024;
 
 /// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
@@ -46,7 +46,7 @@ const PAGE_GRACE_MS: u64 = 60 * 1_000;
 #[derive(Clone, Debug, Default, Eq)]
 pub(crate) struct RecentOps {
     page: Page,
-    /// The ids since the last fold, strictly ascending by hash. An entry overrides that of the page.
+    /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the page.
     tail: Vec<RecentOp>,
     /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
     pub(crate) forgotten_ms: u64,
@@ -128,7 +128,7 @@ impl RecentOps {
     pub(crate) fn remove(&mut self, op: OpHash) -> bool {
         let is_listed = self.holds(op);
         if self.page.find(op).is_some() {
-            self.unfold();
+            self.unpack_page();
         }
         self.tail.retain(|known| known.op != op);
         is_listed
@@ -137,7 +137,7 @@ impl RecentOps {
     /// Returns the time under which to remember the ids that a write of `issued_ms` replaces.
     ///
     /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
-    /// the next fold would then forget the newest ids first.
+    /// the next flush would then forget the newest ids first.
     pub(crate) fn date_for(&self, issued_ms: u64, now_ms: u64) -> u64 {
         if now_ms != 0 {
             return issued_ms;
@@ -152,7 +152,7 @@ impl RecentOps {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
         let times = self.page.times_ms();
         if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
-            self.unfold();
+            self.unpack_page();
         }
         let forgotten = self.tail.extract_if(.., |known| known.at_ms < since);
         self.forgotten_ms = forgotten.fold(self.forgotten_ms, |at, known| at.max(known.at_ms));
@@ -192,22 +192,22 @@ impl RecentOps {
             Err(index) => {
                 let paged = self.page.find(known.op);
                 let merged = paged.map_or(known, |held| held.merged(known));
-                let is_news = paged != Some(merged);
-                if is_news {
+                let is_new = paged != Some(merged);
+                if is_new {
                     self.tail.insert(index, merged);
                 }
-                is_news
+                is_new
             }
         }
     }
 
-    /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
+    /// Flushes the tail into a new page if that is due. A flush forgets the oldest ids beyond the limits, and
     /// records the time up to which ids were forgotten.
     ///
     /// The ids from around the key's last write stay, even if the list has later dates. The cluster's time
     /// has then gone back, and the earliest dates belong to the newest ids.
     pub(crate) fn forget_oldest(&mut self, last_write_ms: u64) {
-        if !self.is_fold_due() {
+        if !self.is_flush_due() {
             return;
         }
         let mut ops: Vec<_> = self.iter().collect();
@@ -238,25 +238,25 @@ impl RecentOps {
         self.tail = Vec::new();
     }
 
-    /// The ids themselves decide when a fold is due, not their number. So replicas fold at the same write
+    /// The ids themselves decide when a flush is due, not their number. So replicas flush at the same write
     /// even if they have come by different ways, and then have equal pages again.
-    fn is_fold_due(&self) -> bool {
+    fn is_flush_due(&self) -> bool {
         if self.page.is_empty() {
             return self.tail.len() >= PAGE_OPS_MIN;
         }
-        // Each write stores the tail, and each fold the page. Their sum is least near the square root.
+        // Each write stores the tail, and each flush the page. Their sum is least near the square root.
         let interval = self.page.len().isqrt().next_power_of_two();
         let ends_tail = |known: &RecentOp| known.op.is_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
     /// Moves the ids of the page into the tail.
-    fn unfold(&mut self) {
+    fn unpack_page(&mut self) {
         self.tail = self.iter().collect();
         self.page = Page::default();
     }
 
-    /// True if this list may have dropped `known`, and the next fold would drop it again.
+    /// True if this list may have dropped `known`, and the next flush would drop it again.
     fn has_outlived(&self, known: RecentOp) -> bool {
         let unlisted_ms = self.page.unlisted_ms();
         unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated())

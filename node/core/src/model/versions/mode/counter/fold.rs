@@ -40,8 +40,8 @@ impl Counter {
             ..Base::default()
         };
         base.sums = self.sums(self.folded_shards(&base), self.folded_duplicates(&base));
-        let is_news = !base.names.is_empty() || self.folded_duplicates(&base).next().is_some();
-        is_news.then_some(base)
+        let is_new = !base.names.is_empty() || self.folded_duplicates(&base).next().is_some();
+        is_new.then_some(base)
     }
 
     /// True if there is such a shard, and neither it nor a duplicate about it is newer than `upto_ms`.
@@ -107,7 +107,7 @@ impl Counter {
         self.duplicates
             .iter()
             .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
-        for round in [self.base.round, self.voted, self.wiped] {
+        for round in [self.base.round, self.voted, self.base_deleted] {
             hash_round(&mut hash, round);
         }
         hash.update(&self.deleted_ms.to_le_bytes());

@@ -3,16 +3,17 @@
 //! | part | content | merge |
 //! |---|---|---|
 //! | [`Shard`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
-//! | [`Mark`] of a shard | the `n` and total that a delete saw | higher `n` |
+//! | [`Tally`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`Duplicate`] of an operation | the dots under which it was applied | union |
 //! | [`Base`] | for each end, the sum of the shards and duplicates that were folded | higher round |
-//! | `voted`, `wiped`, `deleted_ms`, `expired` | two rounds and two times | maximum |
+//! | `voted`, `base_deleted`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
 //! ```text
-//! value   = (base if wiped < base.round) + Σ (shard.total − mark.total) − Σ surplus of the duplicates
-//! surplus = amount × (its dots above their marks − (1 if that is all of its dots))
+//! value   = (base if base_deleted < base.round) + Σ (now.total − deleted.total) − Σ surplus
+//! surplus = amount × (its dots above their shard's `deleted` − (1 if that is all of its dots))
 //! ```
 //!
+//! To *fold* is to compact: old shards and duplicates become one sum, the base.
 //! Each term has an end, and counts only while that is after `expired`.
 //!
 //! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
@@ -112,7 +113,7 @@ impl Listed {
 
 /// The state of a shard at one of its dots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark {
+pub struct Tally {
     /// The counter of the dot.
     pub n: u64,
     /// The sum of the increments up to that dot.
@@ -123,9 +124,9 @@ pub struct Mark {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shard {
     /// The newest state. A delete takes a dot too, but adds nothing.
-    pub now: Mark,
+    pub now: Tally,
     /// The newest state that a delete has seen, or that belongs to an earlier window.
-    pub deleted: Mark,
+    pub deleted: Tally,
     /// When the increments after `deleted` expire.
     pub end: End,
     /// The writer table and the last increments, ascending by dot. Never empty once there was one.
@@ -154,7 +155,7 @@ impl Shard {
         listed: usize,
         room: usize,
         answer: impl Fn(u64) -> Answer,
-    ) -> Result<Vec<Listed>, Uncounted> {
+    ) -> Result<Vec<Listed>, CounterRefusal> {
         // Choosing the table costs a sort, so increments leave the list in steps.
         let is_due = new.n.is_multiple_of(listed as u64 / 8 + 1) || LISTED_MAX <= self.listed.len();
         let unlisted = (self.listed.len() + 1).saturating_sub(listed.max(1));
@@ -177,7 +178,7 @@ impl Shard {
             missing.extend((answer == Answer::Missing).then_some(old));
         }
         if open + young.len() >= LISTED_MAX {
-            return Err(Uncounted::Busy);
+            return Err(CounterRefusal::Busy);
         }
         kept.extend_from_slice(young);
         kept.push(new);
@@ -218,7 +219,7 @@ impl Duplicate {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
     /// The state of each shard, ascending by actor.
-    pub shards: Vec<(Actor, Mark)>,
+    pub shards: Vec<(Actor, Tally)>,
     /// The last round of folding that was voted on.
     pub voted: FoldRound,
     /// The round of the base.
@@ -238,7 +239,7 @@ pub enum Answer {
 
 /// Why a counter did not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Uncounted {
+pub enum CounterRefusal {
     /// The increment was applied before.
     Known,
     /// The operation id has added another amount.
@@ -267,7 +268,7 @@ pub struct Counter {
     /// The last round of folding on which an owner has voted.
     pub voted: FoldRound,
     /// The bases of the rounds up to this one are deleted.
-    pub wiped: FoldRound,
+    pub base_deleted: FoldRound,
     /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
     /// The latest end that a node has seen pass.
@@ -337,7 +338,7 @@ impl Counter {
         self.duplicates
             .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
         self.voted = self.voted.max(other.voted);
-        self.wiped = self.wiped.max(other.wiped);
+        self.base_deleted = self.base_deleted.max(other.base_deleted);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
         self.expired = self.expired.max(other.expired);
     }
@@ -397,12 +398,12 @@ impl Counter {
         increment: Increment,
         at_ms: u64,
         is_resent: bool,
-    ) -> Result<(), Uncounted> {
+    ) -> Result<(), CounterRefusal> {
         let is_old = is_resent && self.may_have_dropped(increment.op, at_ms);
         match self.amount_of(increment.op) {
-            Some(amount) if amount == increment.amount => Err(Uncounted::Known),
-            Some(_) => Err(Uncounted::Reused),
-            None if is_old => Err(Uncounted::TooOld),
+            Some(amount) if amount == increment.amount => Err(CounterRefusal::Known),
+            Some(_) => Err(CounterRefusal::Reused),
+            None if is_old => Err(CounterRefusal::TooOld),
             None => Ok(()),
         }
     }
@@ -416,11 +417,12 @@ impl Counter {
     pub fn count(
         &mut self,
         actor: Actor,
-        (increment, at_ms): (Increment, u64),
+        increment: Increment,
+        at_ms: u64,
         is_resent: bool,
         listed: usize,
         answer: impl Fn(Dot) -> Answer,
-    ) -> Result<Dot, Uncounted> {
+    ) -> Result<Dot, CounterRefusal> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
         let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shards.len());
@@ -432,9 +434,9 @@ impl Counter {
             increment,
             at_ms,
         };
-        let mut noted = Vec::from_iter(is_resent.then_some(new));
-        noted.extend(shard.list(new, listed, room, |n| answer(Dot { actor, n }))?);
-        for listed in noted
+        let mut repeatable = Vec::from_iter(is_resent.then_some(new));
+        repeatable.extend(shard.list(new, listed, room, |n| answer(Dot { actor, n }))?);
+        for listed in repeatable
             .iter()
             .filter(|listed| self.base.upto_ms < listed.at_ms)
         {
@@ -442,7 +444,7 @@ impl Counter {
             duplicate.join(&Duplicate::of(actor, listed));
         }
         let has_room = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
-        has_room.then_some(dot).ok_or(Uncounted::Full)
+        has_room.then_some(dot).ok_or(CounterRefusal::Full)
     }
 
     /// Takes the next dot of an actor, and adds nothing.
@@ -469,31 +471,31 @@ impl Counter {
     /// # Errors
     ///
     /// If this state lacks some of them, or they may have been folded with others since.
-    pub fn delete(&mut self, seen: &Seen) -> Result<(), Uncounted> {
+    pub fn delete(&mut self, seen: &Seen) -> Result<(), CounterRefusal> {
         if seen.voted < self.voted {
-            return Err(Uncounted::Outdated);
+            return Err(CounterRefusal::Outdated);
         }
-        let holds = |(actor, mark): &(Actor, Mark)| {
+        let holds = |(actor, tally): &(Actor, Tally)| {
             let shard = self.shards.get(actor);
-            self.base.names.contains(actor) || shard.is_some_and(|shard| mark.n <= shard.now.n)
+            self.base.names.contains(actor) || shard.is_some_and(|shard| tally.n <= shard.now.n)
         };
         let covers = seen.voted == self.voted
             && seen.base <= self.base.round
             && seen.shards.iter().all(holds);
         if !covers {
-            return Err(Uncounted::Behind);
+            return Err(CounterRefusal::Behind);
         }
         self.remove(seen);
         Ok(())
     }
 
     fn remove(&mut self, seen: &Seen) {
-        for (actor, mark) in &seen.shards {
+        for (actor, tally) in &seen.shards {
             if let Some(shard) = self.shards.get_mut(actor) {
-                shard.deleted = shard.deleted.max(*mark);
+                shard.deleted = shard.deleted.max(*tally);
             }
         }
         // A reader who saw the vote saw all that its round folds, even before the commit.
-        self.wiped = self.wiped.max(seen.voted);
+        self.base_deleted = self.base_deleted.max(seen.voted);
     }
 }

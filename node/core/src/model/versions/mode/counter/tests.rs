@@ -212,7 +212,7 @@ impl World {
             }
         };
         let dot = counter
-            .count(actor, (increment, op.into()), is_retry, self.listed, answer)
+            .count(actor, increment, op.into(), is_retry, self.listed, answer)
             .unwrap();
         let mut new = held.clone();
         new.store(counter);
@@ -377,16 +377,26 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
     };
     let kept_ms = crate::model::versions::WRITER_KEPT_MS;
     for (age_ms, answer, is_resent, retry) in [
-        (kept_ms, Answer::Acknowledged, false, Uncounted::Known),
-        (kept_ms + 1, Answer::Acknowledged, false, Uncounted::TooOld),
-        (kept_ms + 1, Answer::Acknowledged, true, Uncounted::Known),
-        (kept_ms + 1, Answer::Missing, false, Uncounted::Known),
-        (kept_ms + 1, Answer::Open, false, Uncounted::Known),
+        (kept_ms, Answer::Acknowledged, false, CounterRefusal::Known),
+        (
+            kept_ms + 1,
+            Answer::Acknowledged,
+            false,
+            CounterRefusal::TooOld,
+        ),
+        (
+            kept_ms + 1,
+            Answer::Acknowledged,
+            true,
+            CounterRefusal::Known,
+        ),
+        (kept_ms + 1, Answer::Missing, false, CounterRefusal::Known),
+        (kept_ms + 1, Answer::Open, false, CounterRefusal::Known),
     ] {
         let mut counter = Counter::default();
-        for dated in [(increment(1), 1), (increment(2), 1 + age_ms)] {
+        for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
             counter
-                .count(actor, dated, is_resent, 1, |_| answer)
+                .count(actor, new, at_ms, is_resent, 1, |_| answer)
                 .unwrap();
         }
         assert_eq!(counter.admit(increment(1), 1, true), Err(retry));

@@ -38,7 +38,7 @@ impl Counter {
         duplicates: impl Iterator<Item = (&'a Increment, &'a Duplicate)>,
     ) -> Windows {
         let mut sums = Windows::new();
-        if self.wiped < self.base.round {
+        if self.base_deleted < self.base.round {
             sums.clone_from(&self.base.sums);
         }
         let mut add = |end: End, amount: i64| {

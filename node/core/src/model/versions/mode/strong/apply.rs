@@ -48,7 +48,7 @@ pub enum Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BucketFloor {
     pub(crate) version: u64,
-    /// The first GC epoch of the epoch that set the floor. The floor covers all earlier ones.
+    /// The first GC epoch of the ring epoch that set the floor. The floor covers all earlier ones.
     pub(crate) gc_epoch: u64,
 }
 
@@ -104,7 +104,7 @@ pub struct StrongCommand {
     pub value_bytes_max: usize,
     /// True if another Paxos proposer may be handling a retry of this operation. If the operation is
     /// refused, the key then remembers the refusal, so that every attempt gets the same answer.
-    pub is_elsewhere: bool,
+    pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
     pub anchor: Anchor,
     /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
@@ -129,10 +129,10 @@ pub enum Anchor {
     Nothing,
 }
 
-/// Returns the ballot hashes (marks) of the operations that a strong key's state remembers.
-pub(crate) fn marks(state: &VersionSet) -> Arc<[u64]> {
+/// Returns the ballot hashes of the operations that a strong key's state remembers.
+pub(crate) fn ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
     let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
-    ops.iter().map(|known| known.mark).collect()
+    ops.iter().map(|known| known.ballot_hash).collect()
 }
 
 /// The answer to an operation.
@@ -166,12 +166,17 @@ impl Strong {
         }
         let known = match &command.anchor {
             Anchor::Now => true,
-            Anchor::After(marks) => self.ops.iter().any(|known| marks.contains(&known.mark)),
+            Anchor::After(ballot_hashes) => self
+                .ops
+                .iter()
+                .any(|known| ballot_hashes.contains(&known.ballot_hash)),
             Anchor::Nothing => false,
         };
-        // Every other operation that was dropped was sent no later than `forgot_ms`, so a
-        // command that was sent later is not one of them.
-        known || self.forgot_ms < command.sent_ms || self.forgot_ms + RECENT_WINDOW_MS < now_ms
+        // Every other operation that was dropped was sent no later than `forgotten_ms`, so a command that
+        // was sent later is not one of them.
+        known
+            || self.forgotten_ms < command.sent_ms
+            || self.forgotten_ms + RECENT_WINDOW_MS < now_ms
     }
 }
 
@@ -241,7 +246,13 @@ impl NextState {
         self.strong.version
     }
 
-    fn apply(&mut self, command: &StrongCommand, is_new: bool, mark: u64, now_ms: u64) -> OpAnswer {
+    fn apply(
+        &mut self,
+        command: &StrongCommand,
+        is_new: bool,
+        ballot_hash: u64,
+        now_ms: u64,
+    ) -> OpAnswer {
         if self.expires_at_ms.is_some_and(|at| at <= now_ms) && self.value.is_some() {
             self.write(None, None, now_ms);
         }
@@ -290,13 +301,13 @@ impl NextState {
             }
             Err(why) => OpOutcome::Refused(why),
         };
-        if matches!(outcome, OpOutcome::Applied { .. }) || command.is_elsewhere {
+        if matches!(outcome, OpOutcome::Applied { .. }) || command.may_run_elsewhere {
             self.changed = true;
             self.applied.push(KnownOp {
                 op,
                 request_hash,
                 outcome,
-                mark,
+                ballot_hash,
                 sent_ms: command.sent_ms.max(now_ms),
             });
         }
@@ -314,7 +325,7 @@ impl NextState {
             Condition::None => true,
             Condition::Version(wanted) => version == wanted,
             Condition::New => {
-                let is_all_listed = self.strong.forgot_ms == 0 && self.strong.writers.is_empty();
+                let is_all_listed = self.strong.forgotten_ms == 0 && self.strong.writers.is_empty();
                 is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
             }
             Condition::Absent => self.value.is_none(),
@@ -368,12 +379,12 @@ pub fn apply(
     now_ms: u64,
 ) -> (Option<VersionSet>, Vec<OpAnswer>) {
     let mut draft = NextState::new(base, floor);
-    let mark = ballot.mark();
+    let ballot_hash = ballot.short_hash();
     let answers = commands.iter().map(|command| {
         let is_new = base
             .strong()
             .is_none_or(|strong| strong.remembers(command, now_ms));
-        draft.apply(command, is_new, mark, now_ms)
+        draft.apply(command, is_new, ballot_hash, now_ms)
     });
     let answers = answers.collect();
     if !draft.changed {
@@ -385,7 +396,12 @@ pub fn apply(
 
 /// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.
 #[must_use]
-pub fn renewed(base: &VersionSet, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> VersionSet {
+pub fn reproposed(
+    base: &VersionSet,
+    ballot: Ballot,
+    floor: VersionFloor,
+    now_ms: u64,
+) -> VersionSet {
     let mut draft = NextState::new(base, floor);
     if base.strong().is_none() {
         draft.strong.touched_ms = now_ms;

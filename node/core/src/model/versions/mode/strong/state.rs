@@ -67,9 +67,9 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns a 64-bit hash of the ballot (its *mark*). A key stores it with each of its recent
-    /// operations, to identify the proposal that contained the operation.
-    pub(super) fn mark(self) -> u64 {
+    /// Returns a 64-bit hash of the ballot. A key stores it with each of its recent operations, to identify
+    /// the proposal that contained the operation.
+    pub(super) fn short_hash(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
         out.put_u64_le(self.round.stamp.get());
         out.put_u128_le(self.round.actor.uuid.get());
@@ -90,7 +90,7 @@ pub struct Strong {
     pub writers: Arc<[KnownOp]>,
     /// The latest time, in unix milliseconds, of the operations that have left the writer table. Zero if
     /// none has.
-    pub forgot_ms: u64,
+    pub forgotten_ms: u64,
     /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
     pub touched_ms: u64,
 }
@@ -105,22 +105,25 @@ impl Strong {
         if excess == 0 {
             return;
         }
-        // The table has gaps, so its entries are no anchors, and need no marks.
-        let leaving = self
-            .ops
-            .drain(..excess)
-            .map(|known| KnownOp { mark: 0, ..known });
+        // The table has gaps, so its entries are no anchors, and need no ballot hashes.
+        let leaving = self.ops.drain(..excess).map(|known| KnownOp {
+            ballot_hash: 0,
+            ..known
+        });
         let unlisted = self.writers.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|known| known.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
         self.writers =
-            writers::table_of(unlisted, KnownOp::dated, since_ms, &mut self.forgot_ms).into();
+            writers::table_of(unlisted, KnownOp::dated, since_ms, &mut self.forgotten_ms).into();
     }
 
     /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
     pub(super) fn applied_under(&self, ballot: Ballot) -> &[KnownOp] {
-        let mark = ballot.mark();
-        let older = self.ops.iter().rposition(|known| known.mark != mark);
+        let ballot_hash = ballot.short_hash();
+        let older = self
+            .ops
+            .iter()
+            .rposition(|known| known.ballot_hash != ballot_hash);
         &self.ops[older.map_or(0, |at| at + 1)..]
     }
 }
@@ -136,7 +139,7 @@ pub struct KnownOp {
     pub outcome: OpOutcome,
     /// Hash of the ballot of the Paxos proposal that contained this operation. It tells this entry apart from
     /// an entry for the same operation in another proposal, which may never have been chosen.
-    pub mark: u64,
+    pub ballot_hash: u64,
     /// When the operation was proposed, or its date if that is later, in unix milliseconds.
     pub sent_ms: u64,
 }

@@ -21,7 +21,7 @@ fn command(id: u128, update: Update) -> StrongCommand {
         condition: Condition::None,
         expires_at_ms: None,
         value_bytes_max: 100,
-        is_elsewhere: false,
+        may_run_elsewhere: false,
         anchor: Anchor::Now,
         sent_ms: 0,
         keeps_expiry: false,
@@ -172,18 +172,18 @@ fn a_repeated_operation_gets_its_first_answer() {
 
 #[test]
 fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
-    for is_elsewhere in [false, true] {
+    for may_run_elsewhere in [false, true] {
         let mut key = Key::default();
         key.new_op(set("v"));
         let create = StrongCommand {
             condition: Condition::Absent,
-            is_elsewhere,
+            may_run_elsewhere,
             ..command(7, set("w"))
         };
         assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::Condition));
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(second == refused(OpRefusal::Condition), is_elsewhere);
+        assert_eq!(second == refused(OpRefusal::Condition), may_run_elsewhere);
     }
 }
 
@@ -192,10 +192,10 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
     let mut key = Key::default();
     let add = command(7, Update::Increment(1));
     key.run(&add, NOW_MS);
-    let mut known = marks(&key.0);
+    let mut known = ballot_hashes(&key.0);
     for _ in 1..OPS_KEPT + OPS_STEP {
         // Note which operations the key remembers just before the next operation is applied.
-        known = marks(&key.0);
+        known = ballot_hashes(&key.0);
         key.much_later();
     }
     let retry = |anchor| StrongCommand {

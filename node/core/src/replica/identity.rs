@@ -26,9 +26,9 @@ use crate::{
     },
 };
 
-/// The upper bound of the actor epochs (the numbers in version-vector ids) for a temporary node UUID.
-/// No other process uses that UUID, so its epochs need no reservation on disk.
-const APART_END: u64 = u64::MAX / 2;
+/// The upper bound of the actor epochs for a temporary node UUID. No other process uses that UUID, so its
+/// epochs need no reservation on disk.
+const TEMPORARY_EPOCHS_END: u64 = u64::MAX / 2;
 
 impl Replica {
     pub(crate) const fn set_lifecycle(&mut self, lifecycle: Lifecycle) {
@@ -37,7 +37,7 @@ impl Replica {
 
     /// Makes this replica mint dots under a temporary node UUID, which only this process uses.
     pub(crate) fn mint_under_temporary_uuid(&mut self, uuid: NodeUuid) {
-        self.minter = Minter::new(uuid, 1, APART_END);
+        self.minter = Minter::new(uuid, 1, TEMPORARY_EPOCHS_END);
     }
 
     /// Switches to minting dots under the data directory's UUID. This process must not have used it yet.
@@ -94,9 +94,9 @@ impl Replica {
         self.written
     }
 
-    /// Returns the data directory's identity for writing to disk. The identity says how many actor
-    /// epochs (numbers for version-vector ids) are reserved. A reservation that is still being written
-    /// is included, so that storing the identity cannot undo it.
+    /// Returns the data directory's identity for writing to disk. The identity says how many actor epochs
+    /// are reserved. A reservation that is still being written is included, so that storing the identity
+    /// cannot undo it.
     fn to_store(&self) -> Identity {
         let ahead = if self.extending { EPOCH_LEASE } else { 0 };
         Identity {
@@ -105,8 +105,7 @@ impl Replica {
         }
     }
 
-    /// Reserves more actor epochs on disk before the reserved ones run out. An actor epoch is the
-    /// number that makes one of this node's version-vector ids unique.
+    /// Reserves more actor epochs on disk before the reserved ones run out.
     pub(super) fn extend_lease(&mut self, tickets: &mut u64) {
         if self.extending {
             return;
@@ -140,9 +139,9 @@ impl Replica {
         }
     }
 
-    /// Retires all version-vector ids (actors) that this node has used so far, as a restart does. The next
-    /// write of every key then gets a new actor ([`Rule::Restart`](crate::model::versions::Rule::Restart)).
-    pub(super) fn renew_epochs(&mut self) {
+    /// Retires all actors that this node has used so far, as a restart does. The next write of every key
+    /// then gets a new actor ([`Rule::Restart`](crate::model::versions::Rule::Restart)).
+    pub(super) fn retire_actors(&mut self) {
         let end = self.minter.lease_end();
         let start = self.minter.take().map_or(end, |used| used + 1);
         self.minter = Minter::new(self.minter.uuid(), start, end);
