@@ -4,6 +4,8 @@
 //! changed since the caller read it. This module also lists the peers whose writes were accepted
 //! but not yet acknowledged, which matters when the ring changes.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::QuarantineReason;
@@ -17,7 +19,7 @@ use super::{
 use crate::{
     message::RpcId,
     storage::{
-        Table, Write, format,
+        RecordKey, Table, Write, format,
         quarantine::{self, Quarantined},
     },
 };
@@ -29,11 +31,11 @@ impl Replica {
         self.entries.keys()
     }
 
-    /// True if one of this node's own records is about to be removed. A scan may still see that record.
-    pub(crate) fn is_removing(&self) -> bool {
-        let mut own = self
-            .entries
-            .iter()
+    /// True if one of this node's own records with these tokens is about to be removed. A scan may still see
+    /// that record.
+    pub(crate) fn is_removing(&self, tokens: RangeInclusive<u64>) -> bool {
+let first = Location::own(RecordKey::first(*tokens.start()));
+let mut own = self.entries.range(first..).take_while(|(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, _)| !location.is_hint());
         own.any(|(_, entry)| {
             let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(_) | Job::Quarantine(..));

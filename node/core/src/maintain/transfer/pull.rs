@@ -142,7 +142,7 @@ impl PullOp {
     /// Reads this node's records in the range of the next page. The source can then leave out those
     /// that are identical.
     fn compare(&mut self, cx: &mut Cx<'_>) {
-        if cx.replica.is_removing() {
+        if cx.replica.is_removing(self.range.first..=self.range.last) {
             // The cleanup of an earlier ring change may delete a record after the scan has seen it.
             return self.ask(cx, BTreeSet::new());
         }

@@ -59,7 +59,7 @@ impl Counter {
 
     /// Returns the ends of those copies of an increment that must not count. Only the copy that ends first
     /// counts, and only while no copy is deleted.
-    fn surplus(&self, duplicate: &Duplicate) -> impl Iterator<Item = End> + use<> {
+    fn surplus(&self, duplicate: &Duplicate) -> Vec<End> {
         let end = |dot: &Dot| {
             // A copy that was folded cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
@@ -70,7 +70,7 @@ impl Counter {
         let mut ends: Vec<End> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
         let counted = usize::from(ends.len() == duplicate.dots.len());
-        ends.into_iter().skip(counted)
+        ends.into_iter().skip(counted).collect()
     }
 
     /// Ends the windows whose end is at or before `now_ms`.
