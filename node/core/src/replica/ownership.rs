@@ -34,8 +34,11 @@ impl Replica {
     /// True if one of this node's own records with these tokens is about to be removed. A scan may still see
     /// that record.
     pub(crate) fn is_removing(&self, tokens: RangeInclusive<u64>) -> bool {
-let first = Location::own(RecordKey::first(*tokens.start()));
-let mut own = self.entries.range(first..).take_while(|(location, _)| location.key.token <= *tokens.end())
+        let first = Location::own(RecordKey::first(*tokens.start()));
+        let mut own = self
+            .entries
+            .range(first..)
+            .take_while(|(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, _)| !location.is_hint());
         own.any(|(_, entry)| {
             let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(_) | Job::Quarantine(..));
