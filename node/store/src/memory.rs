@@ -16,8 +16,9 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     DATA_LOSS_KEY, Table, Unreadable, Write,
-    gap::{GAP_PREFIX, Gap, token_of},
+    gap::{GAP_PREFIX, Gap},
     pieces,
+    scan::token_of,
 };
 use rand::Rng;
 

@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use quorate_core::storage::{
     Table,
-    gap::{Gap, token_of},
+    gap::Gap,
     identity::{
         META_IDENTITY_KEY,
         table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
     },
+    scan::token_of,
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
 use quorate_store::memory::{Image, Rot};

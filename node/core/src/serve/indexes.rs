@@ -31,11 +31,7 @@ use crate::{
         derived::{BACKOFF, Derived, Maintenance, Trigger},
         governor::Work,
     },
-    storage::{
-        Bounds, BucketId, RecordKey, Table, Write,
-        gap::{Loss, token_of},
-        index,
-    },
+    storage::{Bounds, BucketId, RecordKey, Table, Write, gap::Loss, index, scan::token_of},
 };
 
 const PAGE_ITEMS: usize = 512;

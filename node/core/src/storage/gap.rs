@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use super::{Table, Unreadable, Write};
+use super::{Table, Unreadable, Write, scan::token_of};
 
 /// Key prefix in [`Table::Meta`] of the entries that record gaps: token ranges with lost records.
 pub const GAP_PREFIX: &[u8] = b"gap/";
@@ -88,17 +88,6 @@ impl Gap {
         let last = self.last.to_be_bytes();
         [GAP_PREFIX, &first, &last].concat().into()
     }
-}
-
-/// Returns the token with which a key or scan bound of the `Objects` table begins.
-#[must_use]
-pub fn token_of(object_key: &[u8]) -> u64 {
-    let mut token = [0; 8];
-    token
-        .iter_mut()
-        .zip(object_key)
-        .for_each(|(to, from)| *to = *from);
-    u64::from_be_bytes(token)
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::gap::token_of;
 use crate::model::key::{BucketId, RecordKey, successor};
 
 /// The direction in which a range is read.
@@ -235,6 +234,17 @@ impl BucketFilter {
         let first = RecordKey::new(token, self.bucket, Bytes::new()).store_key();
         Some(first.max(from.clone()))
     }
+}
+
+/// Returns the token with which a key or scan bound of the `Objects` table begins.
+#[must_use]
+pub fn token_of(object_key: &[u8]) -> u64 {
+    let mut token = [0; 8];
+    token
+        .iter_mut()
+        .zip(object_key)
+        .for_each(|(to, from)| *to = *from);
+    u64::from_be_bytes(token)
 }
 
 #[cfg(test)]

@@ -19,9 +19,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace, Slice};
 use lsm_tree::{SeqNo, Table as File, table::filter::standard_bloom::Builder};
 use quorate_core::storage::{
-    DATA_LOSS_KEY, SEAL_KEY, Table, Write,
-    gap::{Gap, token_of},
-    quarantine::QUARANTINE_PREFIX,
+    DATA_LOSS_KEY, SEAL_KEY, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX, scan::token_of,
 };
 
 use super::{

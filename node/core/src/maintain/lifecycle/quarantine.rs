@@ -35,11 +35,12 @@ use crate::{
     runtime::context::Cx,
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
-        gap::{Loss, token_of},
+        gap::Loss,
         gc_epochs::META_GC_EPOCHS_KEY,
         identity::state::Lifecycle,
         pieces,
         quarantine::{self, Quarantined},
+        scan::token_of,
         trie::leaf_of,
     },
 };

@@ -30,25 +30,28 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX 
 const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// Orders the watchers so that a write visits only those that it concerns. Among ranges of one width, those
-/// that include a token are neighbours. Widths are few: zero for keys, and those of the parts of a feed.
+/// that include a token are neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WatcherKey {
     bucket: BucketId,
-    /// The last token minus the first.
+    /// The last token minus the first, rounded up to all ones in binary. So clients can make only 65 widths.
     width: u64,
     item: Option<u64>,
     first: u64,
+    last: u64,
     node: NodeId,
     operation: OpHandle,
 }
 
 impl WatcherKey {
     fn new(node: NodeId, id: RpcId, interest: Interest) -> Self {
+        let exact = interest.last.saturating_sub(interest.first);
         Self {
             bucket: interest.bucket,
-            width: interest.last.saturating_sub(interest.first),
+            width: u64::MAX.unbounded_shr(exact.leading_zeros()),
             item: interest.item,
             first: interest.first,
+            last: interest.last,
             node,
             operation: OpHandle::of(id),
         }
@@ -60,6 +63,7 @@ impl WatcherKey {
             width,
             item: None,
             first: 0,
+            last: 0,
             node: NodeId::new(0),
             operation: OpHandle(0),
         }
@@ -162,7 +166,7 @@ impl Watchers {
         }
     }
 
-    /// Returns the watchers of a record, without visiting any other.
+    /// Returns the watchers of a record. It also visits ranges that end less than their width before it.
     fn of(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
         let ranges = self.widths(record.bucket).flat_map(move |width| {
             [None, Some(item_hash(record))].map(|item| {
@@ -173,6 +177,7 @@ impl Watchers {
                 };
                 let end = WatcherKey {
                     first: record.token,
+                    last: u64::MAX,
                     node: NodeId::new(u64::MAX),
                     operation: OpHandle(u64::MAX),
                     ..start
@@ -183,6 +188,7 @@ impl Watchers {
         ranges
             .flat_map(|range| self.all.range(range))
             .map(|(key, _)| *key)
+            .filter(|key| record.token <= key.last)
     }
 
     /// Returns the distinct widths of a bucket's watchers.
@@ -223,6 +229,20 @@ mod tests {
             item,
         };
         WatcherKey::new(NodeId::new(1), RpcId(operation), interest)
+    }
+
+    #[test]
+    fn ranges_of_many_widths_cost_a_write_few_searches() {
+        let mut watchers = Watchers::default();
+        for last in 0..4_096 {
+            watchers.insert(
+                Instant::from_nanos(0),
+                key(last, 0, last, None),
+                RpcId(last),
+            );
+        }
+        assert_eq!(watchers.widths(BUCKET).count(), 13);
+        assert_eq!(watchers.of(&record(4_090, 0)).count(), 6);
     }
 
     #[test]

@@ -176,8 +176,12 @@ impl ListingOp {
                 return self.end(cx, Some(self.cursor(cx)));
             }
         }
-        self.position = match merged.stop.as_ref().and_then(RecordKey::parse) {
-            Some(stop) => stop,
+        self.position = match merged.stop.as_ref().map(RecordKey::parse) {
+            Some(Some(stop)) => stop,
+            Some(None) => {
+                let message = "a replica has sent a damaged page; list again from the last cursor";
+                return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+            }
             None if self.last == u64::MAX => return self.end(cx, None),
             None => RecordKey::new(self.last + 1, self.bucket.id, Bytes::new()),
         };

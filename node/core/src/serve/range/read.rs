@@ -14,7 +14,7 @@ use crate::{
     serve::feed::log_page,
     storage::{
         Bounds, RecordKey, ScanResult, Table, Unreadable,
-        gap::token_of,
+        scan::token_of,
         scan::{BucketFilter, ScanOrder, StoreRange},
         trie::{LEAVES, first_token, leaf_of},
     },

@@ -588,12 +588,15 @@ impl ProposeOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        if let ProposalPhase::Applying { until, .. } = self.phase
-            && until <= now
-            && cx.replica.withdraw(&self.record_key, self.handle)
+        if let ProposalPhase::Applying { until, .. } = &mut self.phase
+            && *until <= now
         {
-            // The disk has not read the record by the first deadline. The other writes are proposed again.
-            self.requeue();
+            // A job that has started cannot be withdrawn, and ends when the disk has written it.
+            *until = now + PAUSE_MAX;
+            if cx.replica.withdraw(&self.record_key, self.handle) {
+                // The disk has not read the record by the first deadline. The others are proposed again.
+                self.requeue();
+            }
         }
         self.expire(cx);
         if let ProposalPhase::Backoff { until } = self.phase
