@@ -30,3 +30,7 @@ pub mod serve;
 pub mod storage;
 
 pub use serve::put::timing::date_in_id;
+pub use serve::range::{
+    cursor::{CursorScope, cursor_position},
+    listing::listing_cursor,
+};

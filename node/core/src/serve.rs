@@ -21,11 +21,6 @@ pub use quorate_wire::name::KEY_BYTES_MAX;
 
 use crate::model::versions::{Dot, Sibling};
 
-pub use range::{
-    cursor::{CursorScope, cursor_position},
-    listing::listing_cursor,
-};
-
 /// Maximum number of keys in one page.
 pub const KEYS_PAGE_MAX: u32 = 1_000;
 

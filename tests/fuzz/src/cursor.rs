@@ -4,8 +4,9 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use quorate_core::{
+    CursorScope,
     cluster::buckets::Catalogue,
-    serve::{CursorScope, cursor_position},
+    cursor_position,
     storage::{
         index,
         scan::{ScanOrder, StoreRange},

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::serve::cursor_position;
+use quorate_core::cursor_position;
 use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{

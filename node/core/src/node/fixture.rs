@@ -320,7 +320,8 @@ impl Fixture {
                 let within = records
                     .iter()
                     .filter(|row| pull.request.keys.contains(&row.key));
-                self.send_page(&pull, Ok(ranges::transfer_page(within.cloned().collect())));
+                let page = self.current_transfer_page(within.cloned().collect());
+                self.send_page(&pull, Ok(page));
                 requested.push((pull.to, pull.request.keys.tokens()));
             }
             self.pass(300);

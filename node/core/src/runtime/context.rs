@@ -263,6 +263,7 @@ impl Cx<'_> {
         let brings = matches!(
             job,
             Job::Merge(_)
+                | Job::MergeSynced(_)
                 | Job::Coordinate(_)
                 | Job::Promise(_)
                 | Job::Accept(..)

@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_core::{
-    message::Role,
-    serve::{CursorScope, cursor_position},
-};
+use quorate_core::{CursorScope, cursor_position, message::Role};
 use quorate_redis::{
     command::{
         CommandSpec, DEL, Joined, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,

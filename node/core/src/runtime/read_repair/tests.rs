@@ -115,7 +115,7 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
     assert!(!answer(&mut shared, sent[0].0, &Verdict::Durable));
     assert_eq!(told(&mut shared), [], "the second version may be missing");
     assert!(answer(&mut shared, sent[1].0, &Verdict::Durable));
-    assert_eq!(told(&mut shared), [(2, true), (1, true)]);
+    assert_eq!(told(&mut shared), [(1, true), (2, true)]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, iter, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, tools};
-use quorate_core::{message::BucketId, serve::listing_cursor, storage::RecordKey};
+use quorate_core::{listing_cursor, message::BucketId, storage::RecordKey};
 use quorate_ring::Token;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, name};
 
