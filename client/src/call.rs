@@ -216,7 +216,7 @@ impl Call<'_> {
                     denial = Some(why);
                 }
                 AttemptResult::Full(limit, why) => {
-                    self.trouble = Some(ErrorBody::overloaded(limit, why))
+                    self.trouble = Some(ErrorBody::overloaded(limit, why));
                 }
                 AttemptResult::Slow => {}
                 AttemptResult::Lost(why) => {

@@ -51,8 +51,8 @@ impl<T> Pending<T> {
     /// Removes and returns a value; `None` if the id is no longer in use.
     pub(crate) fn take(&mut self, id: u64) -> Option<T> {
         #[expect(clippy::cast_possible_truncation, reason = "the two halves of an id")]
-        let generation = (id >> 32) as u32;
         let index = id as u32;
+        let generation = (id >> 32) as u32;
         let slot = self.slots.get_mut(index as usize)?;
         if slot.generation != generation {
             return None;

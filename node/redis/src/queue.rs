@@ -485,7 +485,7 @@ impl<W> KeyQueue<W> {
                 }
             }
             (QueuePhase::Putting(jobs), Response::Written(_)) => {
-                succeed(jobs, &Reply::flag(true), done)
+                succeed(jobs, &Reply::flag(true), done);
             }
             (QueuePhase::Putting(jobs), Response::Error(error))
                 if error.code == ErrorCode::Conflict =>

@@ -126,7 +126,7 @@ async fn negotiate_tls(
             };
             match shaken {
                 Ok(Ok(stream)) => {
-                    serve_connection(frontend, stream, Transport::Tls, registration).await
+                    serve_connection(frontend, stream, Transport::Tls, registration).await;
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "redis connection refused"),
                 Err(_) => {}

@@ -93,7 +93,7 @@ fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
             let reply = redis.ask(&format!("SCAN {cursor}"));
             let (next, page): (String, Vec<String>) = serde_json::from_value(reply).unwrap();
             cursor = next.parse().unwrap();
-            calls = calls + 1;
+            calls += 1;
             assert!(cursor < 1 << 53, "{cursor}");
             found.extend(page);
         }

@@ -320,7 +320,10 @@ impl World {
             Message::Replicate { key, .. } => vec![key],
             Message::Handoff { request, .. } => vec![&request.key],
             Message::RangePage { page, .. } => {
-                transferred = Vec::from_iter(page.iter().flat_map(RangePage::transferred));
+                transferred = page
+                    .iter()
+                    .flat_map(RangePage::transferred)
+                    .collect::<Vec<_>>();
                 transferred.iter().map(|item| &item.key).collect()
             }
             Message::Tree {

@@ -6,7 +6,7 @@
 //! replica is silent or refuses. If the intended replica no longer owns the key, the current owners
 //! receive the hint. `handoff` delivers a single hint.
 //!
-//! Not decided here: when a hint is stored (`request::write::fallback`), and in which format
+//! Not decided here: when a hint is stored (`serve::put::fallback`), and in which format
 //! (`storage::format`).
 
 pub(crate) mod inquiry;
@@ -225,10 +225,10 @@ impl Hints {
             HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
             HandoffOutcome::TimedOut(node) => destination.back_off(cx, *node, "does not answer"),
             HandoffOutcome::Overloaded(node, limit) => {
-                destination.back_off(cx, *node, &format!("says: limit {limit} is reached"))
+                destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));
             }
             HandoffOutcome::Failed(node, why) => {
-                destination.back_off(cx, *node, &format!("says: {why}"))
+                destination.back_off(cx, *node, &format!("says: {why}"));
             }
         }
         if self.batch.is_empty() {

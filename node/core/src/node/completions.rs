@@ -157,7 +157,7 @@ impl Parts {
             }
             Some(Purpose::Derived) => self.derived().scanned(cx, ticket, &page, more),
             Some(Purpose::Comparison(handle)) => {
-                self.operations.notice(cx, handle, Notice::Page(page))
+                self.operations.notice(cx, handle, Notice::Page(page));
             }
             Some(Purpose::Cleanup) => {
                 self.rebalance

@@ -13,6 +13,10 @@ use crate::{
 
 /// Everything that can happen to an operation.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each reply an allocation"
+)]
 pub(crate) enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
@@ -40,6 +44,10 @@ pub(crate) struct Reply {
 
 /// What a node has replied.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each reply an allocation"
+)]
 pub(crate) enum ReplyBody {
     Message(Message),
     /// The node has refused the request, because their configurations differed. This node has the newer one

@@ -18,9 +18,8 @@
 //! | `serve/strong/serve.rs` | the acceptor's messages: who may vote, and on which rounds |
 //! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
 //! | `replica/vote.rs` | the arguments and results of those jobs |
-//! | `model/versions/strong.rs` | rounds, ballots, and the operations that a key remembers |
-//! | `model/versions/strong/apply.rs` | applies a `Command` to a state, at most once |
-//! | `model/versions/version_set/strong.rs` | the state inside a record, and how two states merge |
+//! | `model/versions/mode/strong.rs` | the key's state, and how two states merge |
+//! | `model/versions/mode/strong/apply.rs` | applies a `Command` to a state, at most once |
 //! | `model/versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |

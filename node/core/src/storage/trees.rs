@@ -3,7 +3,7 @@
 //! ```text
 //! leaf u32 -> sums: (placement id, sum u64), ascending    the leaf has no entry if it has no records
 //! leaf u32 -> nothing                             the sums are unknown: read the records
-//! 0 u8     -> version 1 | check u64 | buckets: (id u64), ascending
+//! 0 u8     -> version 2 | check u64 | buckets: (id u64), ascending
 //! ```
 //!
 //! The seal declares that the entries match the records. Without a seal, the entries are ignored. The

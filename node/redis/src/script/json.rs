@@ -100,7 +100,7 @@ impl Writer<'_> {
             let Some(position) = pair?.0.as_usize().filter(|position| *position > 0) else {
                 return Ok(0);
             };
-            count = count + 1;
+            count += 1;
             last = last.max(position);
         }
         if last > 10 && last > 2 * count {

@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::metrics::Metrics;
 
 /// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
+#[expect(clippy::too_many_lines, reason = "one arm for each event")]
 pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::Minted { .. } => _ = metrics.minted.inc(),

@@ -161,7 +161,7 @@ impl Contender<'_> {
     pub(super) async fn wait(&mut self, attempt: Attempt) -> bool {
         match attempt {
             Attempt::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
-                self.claim().await
+                self.claim().await;
             }
             Attempt::Read { .. } => {}
             _ if self.ticket.is_some() || self.contention.ahead(self.key, None).is_none() => {}

@@ -220,7 +220,7 @@ impl RedisSession {
         let mut from = 0;
         loop {
             let page = self.page(database, from, PAGE).await?;
-            count = count + page.keys.len();
+            count += page.keys.len();
             from = page.next;
             if from == 0 {
                 return Ok(Reply::count(count));

@@ -27,12 +27,12 @@ pub(super) fn open(frontend: &Arc<RedisFrontend>) {
         match Broadcast::decode(bytes) {
             Some(Broadcast::Published(_)) if frontend.channels.is_unused() => {}
             Some(Broadcast::Published(_)) if pool.is_full() => {
-                frontend.host.metrics.dropped("published")
+                frontend.host.metrics.dropped("published");
             }
             // Ignore a send error: the node stops.
             Some(Broadcast::Published(message)) => drop(arrived.send((message, pool.charge(size)))),
             Some(Broadcast::Claim { key, ticket }) => {
-                frontend.keys.contention.claimed(from, key, ticket)
+                frontend.keys.contention.claimed(from, key, ticket);
             }
             Some(Broadcast::Release { key }) => frontend.keys.contention.released(from, key),
             None => drop(frontend.host.metrics.undecodable.inc()),

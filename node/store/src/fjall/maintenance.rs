@@ -44,15 +44,12 @@ const REQUESTED_PARTS: u64 = 200;
 /// The handle of the engine's maintenance thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct MaintenanceThread {
-    maintenance_queue: Arc<MaintenanceQueue>,
+    queue: Arc<MaintenanceQueue>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl MaintenanceThread {
-    pub(super) fn start(
-        writer: SharedWriter,
-        maintenance_queue: Arc<MaintenanceQueue>,
-    ) -> io::Result<Self> {
+    pub(super) fn start(writer: SharedWriter, queue: Arc<MaintenanceQueue>) -> io::Result<Self> {
         let drafts = writer.lock().directory.drafts();
         if drafts.exists() {
             fs::remove_dir_all(drafts)?;
@@ -60,7 +57,7 @@ impl MaintenanceThread {
         let now = Instant::now();
         let maintenance = Maintenance {
             writer,
-            maintenance_queue: maintenance_queue.clone(),
+            queue: queue.clone(),
             search_at: now,
             look_at: now + LOW_LOOK_PAUSE,
             calm_until: now + LOOK_PAUSE,
@@ -70,16 +67,13 @@ impl MaintenanceThread {
         };
         let thread = thread::Builder::new().name("maintenance".to_owned());
         let thread = Some(thread.spawn(|| maintenance.run())?);
-        Ok(Self {
-            maintenance_queue,
-            thread,
-        })
+        Ok(Self { queue, thread })
     }
 }
 
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
-        self.maintenance_queue.change(|state| state.stop = true);
+        self.queue.change(|state| state.stop = true);
         // Ignore a panic of the thread: the panic hook has already reported it.
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -87,7 +81,7 @@ impl Drop for MaintenanceThread {
 
 struct Maintenance {
     writer: SharedWriter,
-    maintenance_queue: Arc<MaintenanceQueue>,
+    queue: Arc<MaintenanceQueue>,
     search_at: Instant,
     /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
@@ -101,8 +95,8 @@ struct Maintenance {
 impl Maintenance {
     fn run(mut self) {
         loop {
-            self.maintenance_queue.sleep(TICK);
-            let state = self.maintenance_queue.state();
+            self.queue.sleep(TICK);
+            let state = self.queue.state();
             let wished = state.wished;
             let is_awaited = state.is_awaited;
             let is_wished = wished > state.compaction.fulfilled;
@@ -112,8 +106,7 @@ impl Maintenance {
             drop(state);
             self.repair(is_awaited);
             if is_awaited {
-                self.maintenance_queue
-                    .change(|state| state.is_awaited = false);
+                self.queue.change(|state| state.is_awaited = false);
             } else if is_wished {
                 self.compact(wished);
             } else if Instant::now() >= self.look_at
@@ -130,14 +123,14 @@ impl Maintenance {
         if !is_awaited && Instant::now() < self.search_at {
             return;
         }
-        let suspect = self.maintenance_queue.state().suspect.take();
+        let suspect = self.queue.state().suspect.take();
         if suspect.is_none() && !is_poisoned {
             return;
         }
         let error = match repair(&self.writer, &suspect.unwrap_or_default()) {
             // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
             // same damage. If there is other damage, the next read reports it again.
-            Ok(true) => return self.maintenance_queue.state().suspect = None,
+            Ok(true) => return self.queue.state().suspect = None,
             Ok(false) => "no file is damaged; the log has the engine's error".into(),
             Err(error) => error,
         };
@@ -161,13 +154,13 @@ impl Maintenance {
                 break failure;
             }
         };
-        if self.maintenance_queue.state().is_urgent() {
+        if self.queue.state().is_urgent() {
             return;
         }
         if let Some(error) = &failure {
             self.failed(error.as_ref());
         }
-        self.maintenance_queue.state().compaction = Compaction {
+        self.queue.state().compaction = Compaction {
             fulfilled: wished,
             percent: 0,
             failure: failure.map(|error| error.to_string()),
@@ -222,7 +215,7 @@ impl Maintenance {
     }
 
     fn failed(&self, error: &(dyn Error + 'static)) {
-        let mut state = self.maintenance_queue.state();
+        let mut state = self.queue.state();
         if error.is::<lsm_tree::Error>() {
             state.suspect.get_or_insert_default();
         }
@@ -235,7 +228,7 @@ impl Maintenance {
     fn space(&self) -> Space<'_> {
         Space {
             writer: &self.writer,
-            maintenance_queue: &self.maintenance_queue,
+            maintenance_queue: &self.queue,
         }
     }
 }

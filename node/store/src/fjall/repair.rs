@@ -163,7 +163,7 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
         }
         Err(Ok(())) => {
             is_lost = true;
-            errors = errors + 1;
+            errors += 1;
             (errors <= blocks).then_some(None)
         }
         Err(Err(error)) => {

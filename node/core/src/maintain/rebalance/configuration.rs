@@ -71,7 +71,7 @@ impl RingChange {
             RingMessage::Confirm(_) => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => {
-                self.handle_progress(cx, operations, directory, from, progress)
+                self.handle_progress(cx, operations, directory, from, progress);
             }
             RingMessage::Staged(bytes) => self.merge_staged(cx, from, id, &bytes),
             RingMessage::StagedIs(_) | RingMessage::Confirmed => {

@@ -76,8 +76,8 @@ impl RingChange {
         let node = cx.cluster.me;
         let uuid = cx.replica.identity().uuid;
         if self.proposing.is_none() {
-            let note = "the only member is named".to_owned();
-            let mut next = config.naming(&[Voter { node, uuid }], note);
+            let why = "the only member is named".to_owned();
+            let mut next = config.naming(&[Voter { node, uuid }], why);
             if config.directory(node) != Some(NodeUuid::ANY) {
                 next = after_loss(cx, next);
             }
@@ -144,8 +144,8 @@ impl RingChange {
             self.transfers.start(cx, operations, Reason::Rebuild);
         } else if self.proposing.is_none() && self.is_clean() {
             let uuid = cx.replica.identity().uuid;
-            let note = format!("{} has been rebuilt", cx.cluster.name(node));
-            self.propose_in_background(cx, &config.naming(&[Voter { node, uuid }], note));
+            let why = format!("{} has been rebuilt", cx.cluster.name(node));
+            self.propose_in_background(cx, &config.naming(&[Voter { node, uuid }], why));
         }
     }
 

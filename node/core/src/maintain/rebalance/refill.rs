@@ -8,7 +8,7 @@
 //! from every owner too, and this node sends what it has.
 //!
 //! Not decided here: what a gap is (`storage::gap`), and how one record is recovered
-//! (`request::recover`).
+//! (`maintain::recover`).
 
 use quorate_ring::{NodeId, Phase, RingEpoch};
 

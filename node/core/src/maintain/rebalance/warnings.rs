@@ -87,7 +87,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
                 _ if there == 0 => {}
                 _ if there == owners.len() => gone.push(bucket.name.as_str()),
                 Protocol::Consensus if 2 * there >= owners.len() => {
-                    stopped.push(bucket.name.as_str())
+                    stopped.push(bucket.name.as_str());
                 }
                 Protocol::Consensus if has_the_majority => fragile.push(bucket.name.as_str()),
                 Protocol::Consensus => {}

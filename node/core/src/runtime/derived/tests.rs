@@ -147,7 +147,10 @@ fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times()
     }
     assert_eq!(outcomes.try_iter().count(), 0);
     fixture.release_disk();
-    assert_eq!(Vec::from_iter(outcomes.try_iter()), [false, true, false]);
+    assert_eq!(
+        outcomes.try_iter().collect::<Vec<_>>(),
+        [false, true, false]
+    );
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl LeafScan {
             Some((Ok(finished), key)) => (finished, Some(successor(key))),
             Some((Err(finished), _)) => (finished, None),
         };
-        self.at = self.at + finished;
+        self.at += finished;
         self.resumed = resumed;
         if between > BETWEEN_MAX * finished {
             self.width_max = self.width.div_ceil(2);
@@ -439,8 +439,8 @@ mod tests {
                 [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
             let page = store[start..end].iter().take(bounds.items_max);
             let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
-            commands = commands + 1;
-            records = records + page.len();
+            commands += 1;
+            records += page.len();
             let more = start + page.len() < end;
             let is_damaged = (bounds.start..bounds.end).contains(&edge(damaged));
             let items = if is_damaged {

@@ -78,10 +78,10 @@ impl Derived for Forest {
         let cluster = cx.cluster;
         match loss {
             Loss::Gap(gap) => {
-                (leaf_of(gap.first)..=leaf_of(gap.last)).for_each(|leaf| self.doubt(leaf))
+                (leaf_of(gap.first)..=leaf_of(gap.last)).for_each(|leaf| self.doubt(leaf));
             }
             Loss::Quarantine => {
-                *self = Self::new(&cluster.context_key, cluster.me, cluster.gossip.life())
+                *self = Self::new(&cluster.context_key, cluster.me, cluster.gossip.life());
             }
         }
     }
