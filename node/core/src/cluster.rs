@@ -114,9 +114,9 @@ impl Cluster {
         let founding = Arc::clone(&options.ring);
         // Until a bucket is changed, the default bucket's settings come from the cluster's initial
         // ring. They must not change with the number of members.
-        let config = options.stored_ring.in_force(&founding);
+        let config = options.stored_ring.current_config(&founding);
         let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
-        let (ring, other) = rings(&config);
+        let (ring, other) = read_and_second_rings(&config);
         let life = (options.identity.uuid, options.identity.boot);
         let gossip = options.gossip.clone();
         let mut cluster = Self {
@@ -146,12 +146,12 @@ impl Cluster {
             host_status: HostStatus::default(),
             gaps: Vec::new(),
         };
-        cluster.update_sites();
+        cluster.update_remote_members();
         Ok(cluster)
     }
 
     /// Tells gossip which members are in other sites.
-    fn update_sites(&mut self) {
+    fn update_remote_members(&mut self) {
         let mut distant = self.config.concerned();
         distant.retain(|node| self.is_in_remote_site(*node));
         self.gossip.set_distant(distant);
@@ -167,7 +167,7 @@ impl Cluster {
         let member = member
             .or_else(pending)
             .or_else(|| self.config.member(node))
-            .or_else(|| self.addresses.own());
+            .or_else(|| self.addresses.own_member());
         member.map_or_else(|| self.ring.home(), |member| &member.site)
     }
 
@@ -199,12 +199,12 @@ impl Cluster {
     }
 
     /// Puts a configuration into force, and returns the previous one.
-    pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
+    pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
-        (self.ring, self.other) = rings(config);
+        (self.ring, self.other) = read_and_second_rings(config);
         if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
             && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
         {
@@ -216,7 +216,7 @@ impl Cluster {
             self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));
-        self.update_sites();
+        self.update_remote_members();
         before
     }
 
@@ -236,7 +236,7 @@ impl Cluster {
     }
 
     /// Begins to shut down. Returns the instant from which all requests are refused.
-    pub(crate) fn stop(&mut self) -> Instant {
+    pub(crate) fn begin_shutdown(&mut self) -> Instant {
         let since = self.drained.unwrap_or(self.now.mono);
         self.stopping = Some(since);
         since + self.limits.drain_grace
@@ -261,7 +261,7 @@ impl Cluster {
     /// They do not count until the other members have checked that its data directory is not
     /// outdated. In a rebuild, they count only once the members have agreed to write off the old
     /// data directory. Records merged before that agreement are set aside (quarantined).
-    pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
+    pub(crate) fn may_count_for_quorum(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
             Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
             Lifecycle::Unregistered | Lifecycle::Quarantining => false,
@@ -338,7 +338,7 @@ impl Cluster {
     pub(crate) fn send_heartbeats(&mut self, out: &mut Outbox) {
         let mut peers = self.all_peers();
         peers.retain(|node| !self.is_barred(*node));
-        self.heartbeats.timeout(out, self.now.mono, &peers);
+        self.heartbeats.on_timeout(out, self.now.mono, &peers);
     }
 
     /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
@@ -357,7 +357,7 @@ impl Cluster {
     }
 
     /// True if the node belongs to the cluster, whether it is in the ring or not.
-    pub(crate) fn knows(&self, node: NodeId) -> bool {
+    pub(crate) fn is_known_node(&self, node: NodeId) -> bool {
         self.config.member(node).is_some() || self.pending_members.contains_key(&node)
     }
 
@@ -396,7 +396,7 @@ impl Cluster {
 
     /// Returns the message that sends a record to a replica. `gc_epoch` is this node's GC epoch at the time
     /// when it read or created the record.
-    pub(crate) fn replicate(
+    pub(crate) fn replicate_message(
         &self,
         record_key: &RecordKey,
         id: RpcId,
@@ -426,7 +426,7 @@ impl Cluster {
 
     /// Returns the error for a request that reaches too few owners. `what` is the name of the
     /// quorum option that cannot be met, such as "r".
-    pub(crate) fn unavailable(
+    pub(crate) fn unavailable_error(
         &self,
         bucket: BucketId,
         what: &str,
@@ -478,6 +478,6 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 
 /// Returns the ring that serves reads and, during a ring change, the second ring in which writes
 /// need a quorum.
-pub(crate) fn rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
+pub(crate) fn read_and_second_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (Arc::new(config.reading()), config.other().map(Arc::new))
 }

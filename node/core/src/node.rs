@@ -69,7 +69,7 @@ impl Node {
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
         let mut shared = Shared::new(&options, now)?;
-        let unfinished = options.stored_ring.quarantine();
+        let unfinished = options.stored_ring.quarantine_reason();
         let mut parts = Parts::new(options, &shared.cluster);
         parts.derived().configure(&shared.cx());
         if let Some(why) = unfinished {
@@ -77,10 +77,10 @@ impl Node {
         }
         shared
             .cluster
-            .record_staged(&mut shared.out, parts.rebalance.staged());
+            .record_staged_joins(&mut shared.out, parts.rebalance.staged());
         shared.cluster.connect_to_members(&mut shared.out);
-        parts.directory.count_registrations(&mut shared.cx());
-        shared.cx().lease_stamps();
+        parts.directory.update_acceptance(&mut shared.cx());
+        shared.cx().renew_stamp_lease();
         parts.pump(&mut shared);
         Ok(Self { shared, parts })
     }
@@ -109,15 +109,15 @@ impl Node {
     /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
     pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
         self.shared.cluster.now = now;
-        if !self.shared.cluster.knows(from)
+        if !self.shared.cluster.is_known_node(from)
             || self.shared.cluster.is_barred(from)
             || self.parts.failed
         {
             return;
         }
-        self.shared.cluster.addresses.reached(from);
+        self.shared.cluster.addresses.mark_peer_notified(from);
         let Shared { cluster, out, .. } = &mut self.shared;
-        cluster.heartbeats.hear(out, now.mono, from, &message);
+        cluster.heartbeats.on_message(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
             cluster.gossip.mark_alive(now.mono, from);
@@ -207,7 +207,7 @@ impl Node {
             return;
         }
         cluster.merge_members(out, &welcome.members);
-        RingChange::learn_encoded(
+        RingChange::learn_encoded_config(
             &mut self.shared.cx(),
             &mut self.parts.directory,
             &welcome.config,
@@ -227,7 +227,10 @@ impl Node {
             let message = "this node is not ready itself; ask another one, or again";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        let welcome = self.shared.cluster.welcome(&mut self.shared.out, member)?;
+        let welcome = self
+            .shared
+            .cluster
+            .on_join_request(&mut self.shared.out, member)?;
         self.parts.pump(&mut self.shared);
         Ok(welcome)
     }
@@ -236,7 +239,7 @@ impl Node {
     /// refused as `draining`. If an operator has drained the node before, the period counts from then.
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
-        let refuses = self.shared.cluster.stop();
+        let refuses = self.shared.cluster.begin_shutdown();
         self.parts
             .rebalance
             .broadcast_progress(&mut self.shared.cx());
@@ -252,13 +255,13 @@ impl Node {
     /// Tells the peers where this node serves a protocol, as `HOST:PORT`, or that it does not now.
     pub fn offer(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
         let heartbeats = &mut self.shared.cluster.heartbeats;
-        heartbeats.offer(now.mono, protocol, address);
+        heartbeats.advertise_address(now.mono, protocol, address);
     }
 
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
     pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
-        self.parts.sync.scrub(&self.shared.cx(), begin)
+        self.parts.sync.on_scrub_request(&self.shared.cx(), begin)
     }
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.

@@ -192,12 +192,12 @@ impl Replica {
     }
 
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
-    pub(crate) const fn quarantined(&self) -> u64 {
+    pub(crate) const fn quarantined_count(&self) -> u64 {
         self.quarantined
     }
 
     /// True if this node's data counts towards read quorums.
-    pub(crate) const fn counts(&self) -> bool {
+    pub(crate) const fn counts_for_reads(&self) -> bool {
         self.counts
     }
 
@@ -215,12 +215,12 @@ impl Replica {
     }
 
     /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
-    pub(crate) fn damage(&self, key: &RecordKey) -> Option<DamageId> {
+    pub(crate) fn damage_id(&self, key: &RecordKey) -> Option<DamageId> {
         self.damages.id(&key.into())
     }
 
     /// Number of damaged records being tracked.
-    pub(crate) fn damages(&self) -> usize {
+    pub(crate) fn damaged_record_count(&self) -> usize {
         self.damages.len()
     }
 
@@ -236,7 +236,7 @@ impl Replica {
 
     /// Returns the durable state of each key in the token range that has jobs or writes in progress.
     /// Skips hints, and keys that are still being read.
-    pub(crate) fn durable(
+    pub(crate) fn active_durable_states(
         &self,
         tokens: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (&RecordKey, &Held)> {
@@ -249,27 +249,27 @@ impl Replica {
     }
 
     /// True if the store may already show a state of this key that the node does not know to be durable.
-    pub(crate) fn is_storing(&self, key: &RecordKey) -> bool {
+    pub(crate) fn has_write_in_flight(&self, key: &RecordKey) -> bool {
         let entry = self.entries.get(&key.into());
         entry.is_some_and(|entry| !entry.writes.is_empty())
     }
 
     /// True if a record of this Merkle leaf is being written.
-    pub(crate) fn is_writing(&self, leaf: u32) -> bool {
+    pub(crate) fn is_writing_leaf(&self, leaf: u32) -> bool {
         self.writing.contains_key(&leaf)
     }
 
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
-    pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
-        match self.cache.peek_same(location, bytes) {
+    pub(crate) fn decode_with_cache(&self, location: &Location, bytes: &Bytes) -> Held {
+        match self.cache.peek_if_same_bytes(location, bytes) {
             Some(stored) => Held::Present(Arc::clone(stored)),
             None => Held::decode(&location.key, bytes),
         }
     }
 
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
-    pub(crate) fn load(&self) -> (usize, usize) {
+    pub(crate) fn active_keys_and_bytes(&self) -> (usize, usize) {
         (self.entries.len(), self.store_bytes)
     }
 
@@ -285,7 +285,7 @@ impl Replica {
         self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
         if writes && self.store_bytes >= limits.store_bytes_max {
-            return self.refuse(caller, location, Limit::StoreQueueBytes);
+            return self.refuse_at_limit(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.entries.remove(&location) {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
@@ -294,11 +294,11 @@ impl Replica {
         match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(held) if matches!(job, Job::Read) => {
-                self.extend_lease(tickets);
+                self.extend_epoch_lease(tickets);
                 self.done.push_back((caller, location, Done::Read(held)));
             }
             _ if self.entries.len() >= limits.replica_keys_max => {
-                self.refuse(caller, location, Limit::ReplicaKeys);
+                self.refuse_at_limit(caller, location, Limit::ReplicaKeys);
             }
             Some(held) => self.run_jobs(
                 tickets,
@@ -309,7 +309,7 @@ impl Replica {
             None => {
                 let mut entry = Box::new(ActiveKey::loading());
                 if let Some(limit) = self.queue_limit(limits, &entry, &job) {
-                    return self.refuse(caller, location, limit);
+                    return self.refuse_at_limit(caller, location, limit);
                 }
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
@@ -330,12 +330,12 @@ impl Replica {
     }
 
     /// Refuses a job because a limit is reached.
-    pub(crate) fn refuse(&mut self, caller: Caller, location: Location, limit: Limit) {
-        self.refuse_for(caller, location, Refusal::Limit(limit));
+    pub(crate) fn refuse_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
+        self.refuse_job(caller, location, Refusal::Limit(limit));
     }
 
     /// Refuses a job for the given reason.
-    pub(crate) fn refuse_for(&mut self, caller: Caller, location: Location, why: Refusal) {
+    pub(crate) fn refuse_job(&mut self, caller: Caller, location: Location, why: Refusal) {
         self.done.push_back((caller, location, Done::Refused(why)));
     }
 
@@ -345,11 +345,11 @@ impl Replica {
     }
 
     /// Stores the pieces of the keys that are being written again, because the store may have lost them.
-    pub(crate) fn restore_pieces(&mut self, tickets: &mut u64) {
+    pub(crate) fn rewrite_pieces(&mut self, tickets: &mut u64) {
         let mut entries = std::mem::take(&mut self.entries);
         for (location, entry) in &mut entries {
             if entry.invalidate_pieces() {
-                self.store(tickets, entry, location, None, <_>::default());
+                self.store_latest_state(tickets, entry, location, None, <_>::default());
             }
         }
         self.entries = entries;
@@ -368,7 +368,7 @@ impl Replica {
         };
         let mut held = match &value {
             Ok(None) => Held::Absent,
-            Ok(Some(bytes)) => self.decoded(&location, bytes),
+            Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
             Err(_) => Held::Unreadable,
         };
         if location.is_hint() && matches!(held, Held::Unreadable) {
@@ -384,7 +384,7 @@ impl Replica {
                     Held::Unreadable => Damage::Unreadable(location),
                     Held::Absent | Held::Present(_) => Damage::Suspect(location),
                 };
-                self.damages.found(&damage);
+                self.damages.on_damage_found(&damage);
                 let id = self.damages.id(damage.location());
                 // Report the damage only if no merge that repairs it is queued already.
                 let recovery =
@@ -412,7 +412,7 @@ impl Replica {
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
-    fn put_back(&mut self, location: Location, entry: Box<ActiveKey>) {
+    fn keep_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.entries.insert(location, entry);
             return;
@@ -444,15 +444,15 @@ impl Replica {
         let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             if location.is_hint()
-                && let Some(limit) = self.hints.refuses(&job)
+                && let Some(limit) = self.hints.refusing_limit(&job)
             {
-                self.refuse(caller, location.clone(), limit);
+                self.refuse_at_limit(caller, location.clone(), limit);
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
             if !next.changed && entry.must_reread(&job) {
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
-                entry.queued_bytes = job.foreign_bytes();
+                entry.queued_bytes = job.peer_value_bytes();
                 self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front(caller.operation(), (caller, job));
                 if let Some((caller, job)) = new {
@@ -461,7 +461,7 @@ impl Replica {
                 entry.loading = true;
                 break;
             }
-            let waits = self.perform(tickets, &mut entry, &location, caller, job, &mut next);
+            let waits = self.run_job(tickets, &mut entry, &location, caller, job, &mut next);
             let (writes, vote) = match waits {
                 Waits::No => continue,
                 Waits::ForNextWrite => (true, None),
@@ -485,13 +485,13 @@ impl Replica {
             && let Held::Present(stored) = &entry.latest
         {
             if stored.record.suspect {
-                self.damages.written(&location);
+                self.damages.on_suspect_write(&location);
             } else {
-                self.damages.recovered(&location);
+                self.damages.on_recovered(&location);
             }
             // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
             let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
-            self.store(
+            self.store_latest_state(
                 tickets,
                 &mut entry,
                 &location,
@@ -499,12 +499,12 @@ impl Replica {
                 callers,
             );
         }
-        self.extend_lease(tickets);
-        self.put_back(location, entry);
+        self.extend_epoch_lease(tickets);
+        self.keep_active_or_cache(location, entry);
     }
 
     /// Performs one job on a loaded key, and returns what the job's answer has to wait for.
-    fn perform(
+    fn run_job(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,
@@ -517,7 +517,7 @@ impl Replica {
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
             Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
-                self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
+                self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
                 Waits::No
             }
             Job::Read | Job::ReadDurable => {
@@ -531,9 +531,9 @@ impl Replica {
                 self.done.push_back((caller, location.clone(), done));
                 Waits::No
             }
-            Job::Merge(merge) => self.apply(entry, location, caller, merge),
+            Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
             Job::MergeSynced(merge) => {
-                let waits = self.apply(entry, location, caller, merge);
+                let waits = self.apply_merge(entry, location, caller, merge);
                 let present = entry.latest.version_set().is_some();
                 self.require_fsync(waits, present, &mut next.must_sync)
             }
@@ -554,7 +554,7 @@ impl Replica {
                 Waits::No
             }
             Job::Gc(agreed) => {
-                self.collect(tickets, entry, location, caller, agreed);
+                self.collect_garbage(tickets, entry, location, caller, agreed);
                 Waits::No
             }
             Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
@@ -563,20 +563,20 @@ impl Replica {
                     self.require_fsync(waits, true, &mut next.must_sync)
                 }
             },
-            Job::Fold(base) => self.fold(entry, location, caller, *base),
+            Job::Fold(base) => self.commit_fold(entry, location, caller, *base),
             Job::Unindex(stale, indexes) => {
                 if is_idle {
-                    self.unindex(tickets, entry, location, stale, &indexes);
+                    self.drop_stale_index_entry(tickets, entry, location, stale, &indexes);
                 }
                 Waits::No
             }
             Job::Promise(round) => {
                 let voted = self.promise(entry, location, round);
-                self.vote(location, caller, voted)
+                self.reply_when_vote_durable(location, caller, voted)
             }
             Job::Accept(state, base, _) => {
                 let voted = self.accept(entry, location, state, &base);
-                self.vote(location, caller, voted)
+                self.reply_when_vote_durable(location, caller, voted)
             }
             Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
                 Ok((done, waits)) => {
@@ -584,18 +584,18 @@ impl Replica {
                     waits
                 }
                 Err(why) => {
-                    self.refuse_for(caller, location.clone(), why);
+                    self.refuse_job(caller, location.clone(), why);
                     Waits::No
                 }
             },
             Job::Recover(damage, round, state) => {
-                self.recover(entry, location, damage, round, state)
+                self.recover_strong_record(entry, location, damage, round, state)
             }
         }
     }
 
     /// Merges a state from another node into the key's latest state.
-    fn apply(
+    fn apply_merge(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
@@ -604,16 +604,16 @@ impl Replica {
     ) -> Waits {
         let local = entry.latest.version_set();
         if !merge.incoming.complete(&merge.base, local) {
-            self.refuse_for(caller, location.clone(), Refusal::BaseMissing);
+            self.refuse_job(caller, location.clone(), Refusal::BaseMissing);
             return Waits::No;
         }
         if merge.incoming.ballot().is_some() || local.is_some_and(|held| held.ballot().is_some()) {
-            return self.store_copy(entry, location, merge);
+            return self.store_repair_copy(entry, location, merge);
         }
-        let received = match self.receive(location, local, merge.incoming) {
+        let received = match self.merge_received(location, local, merge.incoming) {
             Ok(received) => received,
             Err(error) => {
-                self.refuse_for(caller, location.clone(), error.into());
+                self.refuse_job(caller, location.clone(), error.into());
                 return Waits::No;
             }
         };

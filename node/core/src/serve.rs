@@ -25,7 +25,7 @@ use crate::model::versions::{Dot, Sibling};
 pub const KEYS_PAGE_MAX: u32 = 1_000;
 
 /// Converts a sibling to the version that clients see.
-pub(crate) fn version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
+pub(crate) fn to_client_version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
     // A dot is printed as a UUID, two colons and two short numbers, so 48 bytes are usually enough.
     let mut name = String::with_capacity(48);
     write!(name, "{dot}").expect("a string takes everything");

@@ -421,7 +421,7 @@ impl NodeConfig {
 
     /// Reports a problem if a setting that simulates a network is set on a node that other machines can
     /// reach.
-    fn check_cut(&self, problems: &mut Vec<String>) {
+    fn check_dev_network(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let is_public = listen.is_ok_and(|at| !at.ip().is_loopback());
         for (key, is_set) in [
@@ -499,7 +499,7 @@ impl NodeConfig {
             }
         }
         self.check_redis(&mut problems);
-        self.check_cut(&mut problems);
+        self.check_dev_network(&mut problems);
         self.check_threads(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
@@ -513,7 +513,7 @@ impl NodeConfig {
     pub fn own_member(&self) -> Result<Member, MemberError> {
         if let Some(me) = self.members.iter().find(|member| member.name == self.name) {
             let mut me = me.clone();
-            me.address = self.address_of(&me);
+            me.address = self.advertised_address(&me);
             return me.member();
         }
         let address = self.advertise.as_ref().unwrap_or(&self.listen);
@@ -525,7 +525,7 @@ impl NodeConfig {
 
     /// Returns the address that others use for this node, given its entry in `members`: `advertise` if
     /// set, else `listen` if it has the same IP address as the entry, else the entry's address.
-    fn address_of(&self, listed: &MemberConfig) -> String {
+    fn advertised_address(&self, listed: &MemberConfig) -> String {
         let parse = |address: &str| address.parse::<SocketAddr>().ok();
         let own = parse(&self.listen);
         let list = parse(&listed.address);
@@ -537,7 +537,7 @@ impl NodeConfig {
     }
 
     /// Checks a configuration without `members`: it needs an address that other nodes can use.
-    fn check_alone(&self, problems: &mut Vec<String>) {
+    fn check_without_members(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let everywhere = listen.is_ok_and(|address| address.ip().is_unspecified());
         if everywhere && self.advertise.is_none() {
@@ -557,7 +557,7 @@ impl NodeConfig {
 
     fn check_members(&self, problems: &mut Vec<String>) {
         if self.members.is_empty() {
-            return self.check_alone(problems);
+            return self.check_without_members(problems);
         }
         if self.bootstrap || !self.join.is_empty() {
             let text = "[[members]] lists the founders of the cluster: leave out [[members]], or \

@@ -65,7 +65,7 @@ use crate::{
     net::{
         buffers::Buffers,
         clients::Clients,
-        codec::{ClientBatch, answer, decode_message},
+        codec::{ClientBatch, decode_message, send_response},
         link::Link,
     },
     observe::{
@@ -166,7 +166,7 @@ impl Future for PendingResponse {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let answer = std::task::ready!(Pin::new(&mut self.answer).poll(context))?;
         if let Some(write) = self.write.take() {
-            write.end(&answer);
+            write.release_writer_id(&answer);
         }
         Poll::Ready(Ok(answer))
     }
@@ -211,7 +211,7 @@ impl Dialler {
         credentials.expect("a panic ends the process").clone()
     }
 
-    fn link(&self, member: &Member, buffers: &Buffers) -> Result<Link, TlsError> {
+    fn create_link(&self, member: &Member, buffers: &Buffers) -> Result<Link, TlsError> {
         let name = member.name.clone();
         let address = member.address.clone();
         let credentials = self.credentials();
@@ -265,7 +265,7 @@ impl Host {
                 busy: Duration::ZERO,
                 open: OpenRequests::default(),
                 next_request: 0,
-                quotas: quotas::RequestQuotas::new(&parts.buffers.budget.limits()),
+                quotas: quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
                 armed: None,
                 failure: None,
             }),
@@ -286,7 +286,7 @@ impl Host {
             relayed: relay::Receiver::new(),
             failed: CancellationToken::new(),
         };
-        host.input(|_, _| ());
+        host.drive_node(|_, _| ());
         host
     }
 
@@ -295,14 +295,14 @@ impl Host {
     }
 
     /// Locks the node's state machine, lets `feed` pass inputs to it, and then sends the resulting outputs.
-    fn input<T>(&self, feed: impl FnOnce(&mut HostState, Moment) -> T) -> T {
+    fn drive_node<T>(&self, feed: impl FnOnce(&mut HostState, Moment) -> T) -> T {
         let mut inner = self.inner();
         // The clock is read under the lock, so that the node's time never goes back.
         let now = self.clock.now();
         let result = feed(&mut inner, now);
-        self.adopt_access(&mut inner, now);
-        self.carry_out(&mut inner);
-        let has_commands = inner.store.has_waiting() || inner.reading > 0;
+        self.refresh_access_table(&mut inner, now);
+        self.process_outputs(&mut inner);
+        let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
         let next = inner.node.poll_timeout();
         let is_sooner = next.is_some_and(|next| inner.armed.is_none_or(|armed| next < armed));
         if is_sooner {
@@ -333,41 +333,41 @@ impl Host {
     fn send(&self, outgoing: Outgoing, now: Instant) {
         match outgoing {
             Outgoing::Message(link, class, message) => link.send(class, &message, &self.metrics),
-            Outgoing::Answer(request, response) => self.deliver(request, response, now),
+            Outgoing::Answer(request, response) => self.deliver_response(request, response, now),
         }
     }
 
-    fn deliver(&self, request: OpenRequest, mut response: Response, now: Instant) {
+    fn deliver_response(&self, request: OpenRequest, mut response: Response, now: Instant) {
         let op = request.op;
         let took = now.since(request.since);
         if let Some(scope) = &request.scope {
-            scope.filter_response(&self.access(), &mut response);
+            scope.filter_response(&self.access_table(), &mut response);
         }
         if let Some(entry) = request.audit {
-            entry.answered(&response);
+            entry.log_response(&response);
         }
         if let Err(limit) = request.permit {
-            self.metrics.limit_reached(limit);
+            self.metrics.count_limit_reached(limit);
         }
         if let Some(bucket) = request.bucket {
-            self.buffers.sizes.learn(bucket, &response);
+            self.buffers.sizes.record_response(bucket, &response);
         }
         match request.recipient {
-            Recipient::Nobody => self.metrics.cancelled(op, took),
+            Recipient::Nobody => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
-                Buffers::check(
+                Buffers::refuse_if_no_room(
                     &batch.send_queue.pool,
                     &mut response,
-                    batch.room(),
+                    batch.answer_bytes_max(),
                     |limit| {
-                        self.metrics.limit_reached(limit);
+                        self.metrics.count_limit_reached(limit);
                     },
                 );
-                self.metrics.served(op, &response, took);
-                answer(&batch.send_queue, frame, &response);
+                self.metrics.count_served(op, &response, took);
+                send_response(&batch.send_queue, frame, &response);
             }
             Recipient::Task(task) => {
-                self.metrics.served(op, &response, took);
+                self.metrics.count_served(op, &response, took);
                 // Ignore a send error: the task that asked no longer waits for the answer.
                 drop(task.send(response));
             }
@@ -375,14 +375,14 @@ impl Host {
     }
 
     /// Passes the requests of one client to the node, in the order of their arrival.
-    pub(super) fn requests(
+    pub(super) fn on_client_requests(
         &self,
         requests: Vec<(u64, Request)>,
         cancelled: &BTreeMap<u64, usize>,
         batch: &Arc<ClientBatch>,
         from: &Principal,
     ) {
-        self.input(|inner, now| {
+        self.drive_node(|inner, now| {
             for (frame, request) in requests {
                 // A request that waits for a change must not keep the memory of the others for that long.
                 let batch = if let Request::Wait(_) | Request::Feed(_) = request {
@@ -393,8 +393,8 @@ impl Host {
                 } else {
                     batch.clone()
                 };
-                inner.begin(now, Recipient::SendQueue { batch, frame }, from, request);
-                self.carry_out(inner);
+                inner.start_request(now, Recipient::SendQueue { batch, frame }, from, request);
+                self.process_outputs(inner);
             }
             if !cancelled.is_empty() {
                 let cancel = |frame: &u64| inner.open.cancel_frame(&batch.send_queue, *frame);
@@ -407,10 +407,18 @@ impl Host {
 
     /// Passes the node a request that did not come over QUIC, for example an HTTP request. A write without
     /// an operation id gets one.
-    pub(super) fn ask(self: &Arc<Self>, mut request: Request, from: &Principal) -> PendingResponse {
-        let write = self.op_ids.begin(&mut request, || self.time_ms());
+    pub(super) fn submit_request(
+        self: &Arc<Self>,
+        mut request: Request,
+        from: &Principal,
+    ) -> PendingResponse {
+        let write = self
+            .op_ids
+            .assign_op_id(&mut request, || self.cluster_time_ms());
         let (sender, answer) = oneshot::channel();
-        let id = self.input(|inner, now| inner.begin(now, Recipient::Task(sender), from, request));
+        let id = self.drive_node(|inner, now| {
+            inner.start_request(now, Recipient::Task(sender), from, request)
+        });
         PendingResponse {
             host: self.clone(),
             id,
@@ -419,26 +427,27 @@ impl Host {
         }
     }
 
-    /// Like [`ask`](Self::ask), but a read first waits for the memory that its answer will need.
-    pub(super) async fn ask_paced(
+    /// Like [`submit_request`](Self::submit_request), but a read first waits for the memory that its answer
+    /// will need.
+    pub(super) async fn reserve_and_submit(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
-        let expected = self.buffers.sizes.expect(&request);
+        let expected = self.buffers.sizes.estimate(&request);
         if let Request::Get(_) | Request::Query(_) | Request::Wait(_) | Request::Feed(_) = request {
-            let ask = || self.ask(request, from);
+            let ask = || self.submit_request(request, from);
             return self
                 .buffers
-                .get(&from.name, expected, &self.metrics, ask)
+                .read_with_reservation(&from.name, expected, &self.metrics, ask)
                 .await;
         }
-        self.ask(request, from).await
+        self.submit_request(request, from).await
     }
 
     /// Cancels a request because no task waits for its answer.
     fn cancel(&self, id: u64) {
-        self.input(|inner, now| {
+        self.drive_node(|inner, now| {
             if let Some(id) = inner.open.cancel(id) {
                 self.metrics.cancels.inc();
                 inner.node.handle_cancel(now, &BTreeSet::from([id]));
@@ -447,25 +456,25 @@ impl Host {
     }
 
     /// Passes the messages of one peer to the node.
-    pub(super) fn messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
+    pub(super) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
         let frames = frames.into_iter();
         let mut messages = Vec::with_capacity(frames.size_hint().0);
         for message in frames.filter_map(|frame| decode_message(&frame, &self.metrics)) {
             if let Message::Gossip(gossip) = &message {
-                self.metrics.gossip.received(&gossip.kind);
+                self.metrics.gossip.count_received(&gossip.kind);
             }
-            messages.extend(self.divert(from, message));
+            messages.extend(self.intercept_message(from, message));
         }
-        self.input(|inner, now| {
+        self.drive_node(|inner, now| {
             for message in messages {
                 inner.node.handle_message(now, from, message);
-                self.carry_out(inner);
+                self.process_outputs(inner);
             }
         });
     }
 
-    fn completions(&self, completions: impl Iterator<Item = Completion>) {
-        self.input(|inner, now| {
+    fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
+        self.drive_node(|inner, now| {
             for completion in completions {
                 match completion {
                     Completion::Read { .. } => inner.reading -= 1,
@@ -478,14 +487,14 @@ impl Host {
                     | Completion::Failed { .. } => {}
                 }
                 inner.node.handle_completion(now, completion);
-                self.carry_out(inner);
+                self.process_outputs(inner);
             }
         });
     }
 
     /// Drains the outputs of the node's state machine. Called after each single input, while that
     /// input's data is still in the CPU cache.
-    fn carry_out(&self, inner: &mut HostState) {
+    fn process_outputs(&self, inner: &mut HostState) {
         while let Some(output) = inner.node.poll_output() {
             match output {
                 Output::Send { to, class, message } => {
@@ -498,7 +507,7 @@ impl Host {
                 Output::Connect(member) => self.ensure_link(inner, &member),
                 Output::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {
-                        link.replace();
+                        link.mark_replaced();
                     }
                 }
                 Output::Reply { id, response } => {
@@ -506,7 +515,7 @@ impl Host {
                         inner.outgoing.push(Outgoing::Answer(request, response));
                     }
                 }
-                Output::Store(write @ Command::Write { .. }) => inner.store.write(write),
+                Output::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
                 Output::Store(read) => {
                     inner.reading += 1;
                     inner.reads.push(read);
@@ -551,11 +560,11 @@ impl Host {
         if known.is_some_and(|link| link.leads_to_member(member)) {
             return;
         }
-        match self.dialler.link(member, &self.buffers) {
+        match self.dialler.create_link(member, &self.buffers) {
             Ok(link) => {
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
-                    old.replace();
+                    old.mark_replaced();
                 }
                 // Ignore a send error: the task that connects to peers has ended only if the node is
                 // stopping.
@@ -566,10 +575,10 @@ impl Host {
     }
 
     /// Uses these credentials for all new connections to other nodes.
-    pub(super) fn renew(&self, credentials: Arc<Credentials>) -> Result<(), TlsError> {
+    pub(super) fn renew_credentials(&self, credentials: Arc<Credentials>) -> Result<(), TlsError> {
         let inner = self.inner();
         for link in inner.links.values() {
-            link.renew(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
+            link.renew_credentials(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
         }
         let mut known = self
             .dialler
@@ -586,7 +595,7 @@ impl Host {
     }
 
     /// When this node's certificates expire.
-    pub(super) fn expiry(&self) -> Expiry {
+    pub(super) fn certificate_expiry(&self) -> Expiry {
         self.dialler.credentials().expiry()
     }
 
@@ -600,7 +609,7 @@ impl Host {
                 biased;
                 () = stop.cancelled() => return,
                 () = self.sooner.notified() => {}
-                () = sleep.as_mut() => self.input(|inner, now| inner.node.handle_timeout(now)),
+                () = sleep.as_mut() => self.drive_node(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
                 let mut inner = self.inner();
@@ -608,7 +617,7 @@ impl Host {
                 inner.armed
             };
             match next {
-                Some(next) => sleep.as_mut().reset(self.clock.timer(next)),
+                Some(next) => sleep.as_mut().reset(self.clock.to_tokio_instant(next)),
                 None => return,
             }
         }
@@ -616,13 +625,13 @@ impl Host {
 
     /// Submits the node's pending commands to the store, after other ready tasks have run. The delay lets
     /// requests from all connections share one disk sync, and lets messages to other replicas leave first.
-    pub(super) async fn run_commands(&self) {
+    pub(super) async fn submit_store_commands(&self) {
         loop {
             self.commands.notified().await;
             tokio::task::yield_now().await;
             let reads = {
                 let mut inner = self.inner();
-                inner.store.submit();
+                inner.store.submit_writes();
                 mem::take(&mut inner.reads)
             };
             self.readers.submit(reads);
@@ -630,10 +639,10 @@ impl Host {
     }
 
     /// Passes the results of reads and scans to the node.
-    pub(super) async fn run_reads(&self, mut results: mpsc::Receiver<ReadResult>) {
+    pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<ReadResult>) {
         let mut batch = Vec::with_capacity(READS_MAX);
         while results.recv_many(&mut batch, READS_MAX).await != 0 {
-            self.completions(batch.drain(..).map(|(completion, _memory)| completion));
+            self.on_store_completions(batch.drain(..).map(|(completion, _memory)| completion));
             // A long scan can deliver results without a break for minutes, so let the thread's other
             // tasks run.
             tokio::task::yield_now().await;
@@ -641,15 +650,18 @@ impl Host {
     }
 
     /// Passes the results of finished disk writes to the node's state machine.
-    pub(super) async fn run_completions(&self, mut completions: mpsc::Receiver<Vec<Completion>>) {
+    pub(super) async fn forward_write_results(
+        &self,
+        mut completions: mpsc::Receiver<Vec<Completion>>,
+    ) {
         let mut groups = Vec::with_capacity(GROUPS_MAX);
         while completions.recv_many(&mut groups, GROUPS_MAX).await != 0 {
-            self.completions(groups.drain(..).flatten());
+            self.on_store_completions(groups.drain(..).flatten());
         }
     }
 
     /// The addresses of the other members.
-    pub(super) fn others(&self) -> Vec<String> {
+    pub(super) fn peer_addresses(&self) -> Vec<String> {
         let members = self.inner().node.view().members().into_iter();
         let others = members.filter(|member| member.name != self.name);
         others.map(|member| member.address).collect()
@@ -693,8 +705,11 @@ impl Host {
         }
         let credentials = self.credentials();
         let expiry = credentials.expiry();
-        self.input(|inner, _| {
-            let failures = inner.links.values().filter_map(|link| link.failure());
+        self.drive_node(|inner, _| {
+            let failures = inner
+                .links
+                .values()
+                .filter_map(|link| link.last_connect_error());
             inner.node.handle_gaps(inner.store.reader().gaps());
             inner.node.handle_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
@@ -712,7 +727,7 @@ impl Host {
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
-    pub(super) fn time_ms(&self) -> Option<u64> {
+    pub(super) fn cluster_time_ms(&self) -> Option<u64> {
         let inner = self.inner();
         inner.node.view().time_ms(self.clock.now())
     }
@@ -723,7 +738,7 @@ impl Host {
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
     pub(super) fn value_bytes_max(&self, bucket: &str) -> Option<usize> {
-        Some(self.bucket(bucket)?.value_bytes_max as usize)
+        Some(self.bucket_info(bucket)?.value_bytes_max as usize)
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {
@@ -747,17 +762,17 @@ impl Host {
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
     /// which the node refuses new requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
-        let refuses = self.input(|inner, now| inner.node.shut_down(now));
-        self.clock.timer(refuses)
+        let refuses = self.drive_node(|inner, now| inner.node.shut_down(now));
+        self.clock.to_tokio_instant(refuses)
     }
 
     /// The number of requests that have no answer yet.
-    pub(super) fn in_flight(&self) -> usize {
+    pub(super) fn requests_in_flight(&self) -> usize {
         self.inner().node.view().in_flight()
     }
 
     /// Why the store failed, if it did.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn store_failure(&self) -> Option<String> {
         self.inner().failure.clone()
     }
 

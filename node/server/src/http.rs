@@ -83,7 +83,7 @@ pub(super) async fn serve(
     tls: watch::Receiver<PublicTls>,
 ) {
     web.host
-        .offer(ClientProtocol::Http, web.settings.address.offer());
+        .advertise_address(ClientProtocol::Http, web.settings.address.advertised());
     let web = Arc::new(web);
     server::serve(web.clone(), router(web), listener, tls).await;
 }
@@ -143,18 +143,18 @@ fn router(web: Arc<HttpFrontend>) -> Router {
 /// Handles every HTTP method on a key or a bucket under `/kv`.
 async fn kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let target = KeyPath::of(request.uri(), "/kv/")?;
+    let target = KeyPath::from_uri(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
-        web.require(&principal, Right::write(&target.bucket))?;
+        web.require_right(&principal, Right::write(&target.bucket))?;
     }
     // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
-            data::keys(&web, &principal, target.bucket, request.uri()).await
+            data::list_keys(&web, &principal, target.bucket, request.uri()).await
         }
         Method::GET | Method::HEAD => data::get(&web, &principal, target, request).await,
         Method::PUT | Method::POST | Method::DELETE => {
-            Box::pin(write::run(&web, &principal, target, request)).await
+            Box::pin(write::handle_write(&web, &principal, target, request)).await
         }
         _ => Err(not_allowed("GET, HEAD, PUT, POST, DELETE")),
     }
@@ -191,7 +191,7 @@ async fn quorum(State(web): HttpState) -> (StatusCode, String) {
     if !web.host.is_ready() || web.host.is_barred() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
     }
-    let (members, lost) = web.host.reach();
+    let (members, lost) = web.host.member_reachability();
     let reached = members - lost.len();
     let (status, verdict) = if reached > members / 2 {
         (StatusCode::OK, "quorum")
@@ -225,7 +225,7 @@ async fn wrong_method() -> HttpError {
 fn not_allowed(allowed: &str) -> HttpError {
     let message = format!("this method is not supported here, only {allowed}");
     HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid_argument", &message)
-        .with(header::ALLOW, allowed)
+        .with_header(header::ALLOW, allowed)
 }
 
 /// Checks every request except those for health and metrics.
@@ -240,7 +240,7 @@ async fn guard(
     if transport == Transport::Exposed {
         return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS).into_response();
     }
-    if transport == Transport::Plain && !access::is_for_us(&request, &web.settings.names) {
+    if transport == Transport::Plain && !access::has_allowed_host(&request, &web.settings.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
@@ -256,14 +256,14 @@ async fn guard(
 async fn finish(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_POLICY } else { POLICY };
-    let is_feed_stream = feed::is_stream(&request);
-    let origin = cors::Origin::of(&request, &web.settings.origins);
+    let is_feed_stream = feed::wants_event_stream(&request);
+    let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let method = request.method().clone();
     // Other paths contain keys, and a query may contain a token.
     let path = request.uri().path();
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
-    let mut response = match origin.preflight(&request) {
+    let mut response = match origin.answer_preflight(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };
@@ -275,7 +275,9 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
         web.host
             .audit_refusal(token.unwrap_or_default(), action.trim_end(), why);
     }
-    web.host.metrics.http_response(response.status().as_u16());
+    web.host
+        .metrics
+        .count_http_response(response.status().as_u16());
     if response.extensions().get::<Uncounted>().is_some() {
         web.host
             .metrics
@@ -286,11 +288,11 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
     if is_feed_stream && response.status().is_server_error() {
         response = feed::ask_to_reconnect(response).await;
     }
-    if let Some(time_ms) = web.host.time_ms() {
+    if let Some(time_ms) = web.host.cluster_time_ms() {
         response.headers_mut().insert(headers::TIME, time_ms.into());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
-    origin.allow_reading(response.headers_mut());
+    origin.add_cors_headers(response.headers_mut());
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.
@@ -310,6 +312,6 @@ async fn finish(State(web): HttpState, request: Request, next: Next) -> Response
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
-    proxy::unbuffer(response.headers_mut());
+    proxy::disable_buffering(response.headers_mut());
     response
 }

@@ -85,8 +85,8 @@ use crate::{
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
-    inbox::open(&frontend);
-    let watch = frontend.readiness.clone().watch();
+    inbox::start_receiving(&frontend);
+    let watch = frontend.readiness.clone().watch_node_state();
     frontend
         .tasks
         .spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
@@ -97,7 +97,7 @@ pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
         let one = frontend.clone();
         frontend
             .tasks
-            .spawn(audit::from_address(address, async move {
+            .spawn(audit::with_remote_address(address, async move {
                 Box::pin(negotiate_tls(&one, stream, &registration)).await;
             }));
     }
@@ -112,7 +112,7 @@ async fn negotiate_tls(
     let mut first = [0];
     let peeked = tokio::select! {
         biased;
-        () = frontend.closing() => return,
+        () = frontend.until_closing() => return,
         () = registration.closing.cancelled() => return,
         peeked = stream.peek(&mut first) => peeked,
     };
@@ -133,7 +133,7 @@ async fn negotiate_tls(
             }
         }
         Ok(1) => {
-            let transport = frontend.plaintext.transport(&stream);
+            let transport = frontend.plaintext.classify_connection(&stream);
             serve_connection(frontend, stream, transport, registration).await;
         }
         Ok(_) | Err(_) => {}

@@ -40,7 +40,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     /// The newest ring epoch that the sender or the receiver knew when the write arrived.
-    known: RingEpoch,
+    known: Option<RingEpoch>,
     token: u64,
     /// Set if the node must refuse the write because it was read before the node lost its data directory.
     /// Holds the lowest GC epoch that the node may accept.
@@ -127,14 +127,19 @@ impl World {
         if let Message::Announced(_) = message {
             self.message_oracle.life(node).heard = true;
         }
-        let Message::Replicate {
+        // A handoff counts for no quorum, so its receipt may cross a ring change.
+        let (id, epoch, key, gc_epoch) = if let Message::Replicate {
             id,
             epoch,
             key,
             gc_epoch,
             ..
         } = message
-        else {
+        {
+            (id, Some(*epoch), key, gc_epoch)
+        } else if let Message::Handoff { id, request, .. } = message {
+            (id, None, &request.key, &request.gc_epoch)
+        } else {
             return;
         };
         let process = &self.processes[node];
@@ -145,7 +150,9 @@ impl World {
         else {
             return;
         };
-        if *epoch < config.epoch && !config.admits(*epoch, Token::new(key.token)) {
+        if epoch.is_some_and(|epoch| {
+            epoch < config.epoch && !config.admits(epoch, Token::new(key.token))
+        }) {
             return;
         }
         // A node that lost its data directory must refuse records that were read before the loss. Skip this
@@ -157,7 +164,7 @@ impl World {
             .filter(|_| !self.options.extras.clone);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
         let least = least.filter(|least| config.suspends(process.id) && gc_epoch < least);
-        let known = config.epoch.max(*epoch);
+        let known = epoch.map(|epoch| config.epoch.max(epoch));
         let new = Taken {
             known,
             token: key.token,
@@ -200,8 +207,8 @@ impl World {
                 id,
                 verdict: Verdict::Durable | Verdict::Stored,
             } => self.receipt(node, machine.view().config(), to, *id),
-            Message::Receipt { reply, .. } if reply.verdict == Verdict::Durable => {
-                self.speaks(node, machine.view().config(), "confirms a handoff")
+            Message::Receipt { id, reply } if reply.verdict == Verdict::Durable => {
+                self.receipt(node, machine.view().config(), to, *id)
             }
             Message::Forwarded { response, .. } => {
                 self.counters.record_answer(response);
@@ -280,8 +287,11 @@ impl World {
             taken.sound -= 1;
         }
         let name = &self.processes[node].name;
-        if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
-            return Err(receipts::across(name, taken.known, config.epoch, self.now));
+        if let Some(known) = taken.known
+            && known < config.epoch
+            && config.fences(Token::new(taken.token))
+        {
+            return Err(receipts::across(name, known, config.epoch, self.now));
         }
         match taken.too_old.filter(|_| taken.sound == 0) {
             Some(least) => Err(age::too_old(name, least, self.now)),

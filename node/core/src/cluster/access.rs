@@ -162,8 +162,8 @@ impl AccessTable {
             Resource::Public => true,
             Resource::Cluster => false,
             Resource::Bucket(bucket) => self.0.grants.get(user).is_some_and(|grant| {
-                covers(&grant.write, bucket)
-                    || (right.role == Role::Read && covers(&grant.read, bucket))
+                matches_any_pattern(&grant.write, bucket)
+                    || (right.role == Role::Read && matches_any_pattern(&grant.read, bucket))
             }),
         }
     }
@@ -294,7 +294,10 @@ impl AccessTable {
 }
 
 /// Refuses a revocation of its sender's own credential, unless the sender has accepted that.
-pub(crate) fn check_lockout(sender: &Principal, change: &AccessChange) -> Result<(), ErrorBody> {
+pub(crate) fn check_self_revocation(
+    sender: &Principal,
+    change: &AccessChange,
+) -> Result<(), ErrorBody> {
     let AccessChange::Revoke {
         subject,
         even_own: false,
@@ -315,7 +318,7 @@ pub(crate) fn check_lockout(sender: &Principal, change: &AccessChange) -> Result
     Ok(())
 }
 
-fn covers(patterns: &[String], bucket: &str) -> bool {
+fn matches_any_pattern(patterns: &[String], bucket: &str) -> bool {
     patterns
         .iter()
         .any(|pattern| match pattern.strip_suffix('*') {
@@ -329,13 +332,13 @@ fn patterns(grant: &Grant) -> impl Iterator<Item = &String> {
 }
 
 /// Users and buckets have names of the same letters and length.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=BUCKET_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 fn check_user(user: &str) -> Result<(), ErrorBody> {
-    if is_name(user) {
+    if is_valid_name(user) {
         return Ok(());
     }
     Err(invalid(&format!(
@@ -349,7 +352,8 @@ fn check_grant(grant: &Grant) -> Result<(), ErrorBody> {
             "a grant has at most {GRANT_PATTERNS_MAX} patterns"
         )));
     }
-    let is_pattern = |text: &str| text == "*" || is_name(text.strip_suffix('*').unwrap_or(text));
+    let is_pattern =
+        |text: &str| text == "*" || is_valid_name(text.strip_suffix('*').unwrap_or(text));
     match patterns(grant).find(|text| !is_pattern(text)) {
         None => Ok(()),
         Some(text) => Err(invalid(&format!(

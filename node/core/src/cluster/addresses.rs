@@ -106,19 +106,19 @@ impl AddressBook {
     }
 
     /// Removes a member's address from the address book.
-    pub(crate) fn leave(&mut self, node: NodeId) {
+    pub(crate) fn remove_address(&mut self, node: NodeId) {
         self.moved.remove(&node);
     }
 
     /// Members that announced a new address: id, address and version.
-    pub(crate) fn moved(&self) -> impl Iterator<Item = (NodeId, &str, u64)> {
+    pub(crate) fn moved_members(&self) -> impl Iterator<Item = (NodeId, &str, u64)> {
         let hints = |(_, announced): &(&NodeId, &AnnouncedAddress)| announced.version != 0;
         let said = self.moved.iter().filter(hints);
         said.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
     }
 
     /// Records that an operator has removed a node. True if the address book has changed.
-    pub(crate) fn forget(&mut self, gone: ForgottenNode) -> bool {
+    pub(crate) fn record_removal(&mut self, gone: ForgottenNode) -> bool {
         let id = gone.member.id;
         let known = self.gone.get(&id).map(|known| known.version);
         if known.is_some_and(|version| gone.version <= version)
@@ -147,13 +147,13 @@ impl AddressBook {
     }
 
     /// Returns the nodes that an operator has removed from the cluster.
-    pub(crate) fn gone(&self) -> impl Iterator<Item = &ForgottenNode> {
+    pub(crate) fn removed_nodes(&self) -> impl Iterator<Item = &ForgottenNode> {
         self.gone.values()
     }
 
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
-    pub(crate) fn expire(&mut self, now: Instant, after: Duration) {
+    pub(crate) fn expire_removals(&mut self, now: Instant, after: Duration) {
         self.gone.retain(|_, gone| gone.since.elapsed(now) < after);
     }
 
@@ -162,22 +162,22 @@ impl AddressBook {
         self.own = Some(own);
     }
 
-    pub(crate) const fn own(&self) -> Option<&Member> {
+    pub(crate) const fn own_member(&self) -> Option<&Member> {
         self.own.as_ref()
     }
 
     /// Marks peers that may not know this node's current address.
-    pub(crate) fn mark_unaware(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn mark_peers_to_notify(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         self.unaware.extend(peers);
     }
 
     /// Records that a peer has reached this node, and so knows its address.
-    pub(crate) fn reached(&mut self, by: NodeId) {
+    pub(crate) fn mark_peer_notified(&mut self, by: NodeId) {
         self.unaware.remove(&by);
     }
 
     /// The peers that may not know this node's current address.
-    pub(crate) fn unaware(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn peers_to_notify(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.unaware.iter().copied()
     }
 }
@@ -214,8 +214,8 @@ mod tests {
     #[test]
     fn who_was_forgotten_stays_so_until_it_joins_again_or_long_after() {
         let mut addresses = AddressBook::default();
-        assert!(addresses.forget(gone(3)));
-        assert!(!addresses.forget(gone(3)));
+        assert!(addresses.record_removal(gone(3)));
+        assert!(!addresses.record_removal(gone(3)));
         assert!(
             addresses.is_forgotten(NODE, 3),
             "told by one who did not hear"
@@ -224,17 +224,20 @@ mod tests {
         assert!(!addresses.is_forgotten(NODE, 4), "it has joined again");
         assert!(!addresses.is_forgotten(NODE, 3));
         let day = Duration::from_hours(24);
-        addresses.forget(gone(5));
-        addresses.expire(Instant::START + day, day);
-        assert_eq!(addresses.gone().count(), 0);
+        addresses.record_removal(gone(5));
+        addresses.expire_removals(Instant::START + day, day);
+        assert_eq!(addresses.removed_nodes().count(), 0);
     }
 
     #[test]
     fn a_node_that_cannot_be_reached_is_told_until_it_reaches_us() {
         let mut addresses = AddressBook::default();
-        addresses.mark_unaware([NODE, NodeId::new(5)]);
-        addresses.reached(NODE);
-        assert_eq!(addresses.unaware().collect::<Vec<_>>(), [NodeId::new(5)]);
+        addresses.mark_peers_to_notify([NODE, NodeId::new(5)]);
+        addresses.mark_peer_notified(NODE);
+        assert_eq!(
+            addresses.peers_to_notify().collect::<Vec<_>>(),
+            [NodeId::new(5)]
+        );
     }
 
     proptest! {
@@ -249,7 +252,7 @@ mod tests {
                 for (node, port, version) in announcements {
                     addresses.update(NodeId::new(*node), &format!("h:{port}"), *version);
                 }
-                let moved = addresses.moved();
+                let moved = addresses.moved_members();
                 let all = moved.map(|(node, address, version)| (node, address.to_owned(), version));
                 all.collect::<Vec<_>>()
             };

@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
-    pub(crate) fn is_applying(&self, node: NodeId) -> bool {
+    pub(crate) fn recently_asked_to_join(&self, node: NodeId) -> bool {
         let pending = self.pending_members.get(&node);
         pending.is_some_and(|pending| pending.heard.elapsed(self.now.mono) < APPLICANT_SILENCE_MAX)
     }
@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.
-    pub(crate) fn record_staged(&mut self, out: &mut Outbox, staged: &Staged) {
+    pub(crate) fn record_staged_joins(&mut self, out: &mut Outbox, staged: &Staged) {
         self.staged_joins = staged.joining().collect();
         self.update_barred(out);
     }

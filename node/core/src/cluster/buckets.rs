@@ -94,7 +94,7 @@ impl Bucket {
         let found = self.info.indexes.iter().find(|index| index.name == name);
         found.ok_or_else(|| {
             let bucket = &self.info.name;
-            let name = shorten(name);
+            let name = truncate_name(name);
             let message = format!(
                 "bucket {bucket:?} has no index {name:?}; see `quorate index list {bucket}`"
             );
@@ -136,9 +136,9 @@ impl CatalogueEntry {
     }
 
     /// Raises the version floor to at least `wanted`.
-    fn raise(&mut self, history: &mut VersionHistory, wanted: Option<u64>) {
+    fn raise_version_floor(&mut self, history: &mut VersionHistory, wanted: Option<u64>) {
         if let Some(wanted) = wanted.filter(|wanted| self.floor().version < *wanted) {
-            let floor = history.raise(self.floor(), wanted);
+            let floor = history.raise_floor(self.floor(), wanted);
             Arc::make_mut(&mut self.info).version_floor = Some(floor.version);
             self.floor_gc_epoch = floor.gc_epoch;
         }
@@ -293,7 +293,7 @@ impl Catalogue {
                 apply_placement(Arc::make_mut(&mut entry.info), ring, *placement);
             }
         }
-        self.index();
+        self.rebuild_lookups();
     }
 
     /// Returns a bucket's settings. None if it is unknown or was dropped.
@@ -321,11 +321,11 @@ impl Catalogue {
             needs_stamps: false,
             in_old_ring: BTreeMap::new(),
         };
-        catalogue.index();
+        catalogue.rebuild_lookups();
         catalogue
     }
 
-    fn index(&mut self) {
+    fn rebuild_lookups(&mut self) {
         self.by_id.clear();
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
@@ -345,7 +345,7 @@ impl Catalogue {
                 ErrorCode::UnknownBucket,
                 format!(
                     "there is no bucket {:?}; make it with `quorate bucket create`",
-                    shorten(name)
+                    truncate_name(name)
                 ),
             )
         })?;
@@ -359,12 +359,12 @@ impl Catalogue {
     /// bucket's id is never used again.
     #[must_use]
     pub fn is_dropped(&self, id: BucketId) -> bool {
-        self.has_known(id.0) && !self.by_id.contains_key(&id)
+        self.was_ever_created(id.0) && !self.by_id.contains_key(&id)
     }
 
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
     /// dropped since.
-    fn has_known(&self, id: u64) -> bool {
+    fn was_ever_created(&self, id: u64) -> bool {
         let maker = (id & !BucketId::SORTED) >> COUNT_BITS;
         let last = self.made.get(&maker).copied().unwrap_or(0);
         id & ((1 << COUNT_BITS) - 1) <= last
@@ -465,28 +465,28 @@ impl Catalogue {
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         set_replica_count(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
-        if let Some(placement) = self.first_placement(options, ring)? {
+        if let Some(placement) = self.initial_placement(options, ring)? {
             apply_placement(&mut info, ring, placement);
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
         info.sloppy = mode::of(&info).has_tunable_quorums();
-        apply(&mut info, options);
-        check(&info, replicas_limit)?;
+        apply_options(&mut info, options);
+        check_settings(&info, replicas_limit)?;
         let sorted = if info.sorted { BucketId::SORTED } else { 0 };
         let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
         let is_successor =
-            mode::of(&entry.info).numbers_versions && self.history.may_have_had(name);
+            mode::of(&entry.info).numbers_versions && self.history.may_have_used_name(name);
         let ceiling = is_successor.then(|| self.history.ceiling());
-        entry.raise(&mut self.history, options.version_floor.max(ceiling));
+        entry.raise_version_floor(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
         self.entries.insert(name.to_owned(), entry);
-        self.index();
+        self.rebuild_lookups();
         Ok(info)
     }
 
     /// Returns the placement of a new bucket. `None` if it has only an n.
-    fn first_placement(
+    fn initial_placement(
         &self,
         options: &BucketOptions,
         ring: &Ring,
@@ -509,7 +509,7 @@ impl Catalogue {
             ring.placement(name).ok_or_else(|| {
                 invalid(format!(
                     "there is no placement {:?}; define it with `quorate ring stage placement`",
-                    shorten(name)
+                    truncate_name(name)
                 ))
             })
         };
@@ -548,7 +548,7 @@ impl Catalogue {
             id,
             ..index.clone()
         });
-        Ok(self.replace(info))
+        Ok(self.replace_bucket(info))
     }
 
     /// Drops an index.
@@ -561,11 +561,11 @@ impl Catalogue {
         let id = bucket.index(index)?.id;
         let mut info = Arc::unwrap_or_clone(bucket.info);
         info.indexes.retain(|index| index.id != id);
-        Ok(self.replace(info))
+        Ok(self.replace_bucket(info))
     }
 
     /// Returns the buckets that have indexes.
-    pub(crate) fn indexed(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
+    pub(crate) fn indexed_buckets(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
         let buckets = self
             .by_id
             .iter()
@@ -574,16 +574,16 @@ impl Catalogue {
     }
 
     /// Returns the buckets that have a feed, each with how long its log is kept, in milliseconds.
-    pub(crate) fn feeds(&self) -> BTreeMap<BucketId, u64> {
+    pub(crate) fn feed_retentions(&self) -> BTreeMap<BucketId, u64> {
         let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
         feeds.filter(|(_, kept_ms)| *kept_ms > 0).collect()
     }
 
-    fn replace(&mut self, info: BucketInfo) -> BucketInfo {
+    fn replace_bucket(&mut self, info: BucketInfo) -> BucketInfo {
         if let Some(entry) = self.entries.get_mut(&info.name) {
             entry.info = Arc::new(info.clone());
         }
-        self.index();
+        self.rebuild_lookups();
         info
     }
 
@@ -622,13 +622,13 @@ impl Catalogue {
         }
         check_options(&info, options)?;
         info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
-        apply(&mut info, options);
-        check(&info, replicas_limit)?;
+        apply_options(&mut info, options);
+        check_settings(&info, replicas_limit)?;
         if let Some(entry) = self.entries.get_mut(name) {
-            entry.raise(&mut self.history, options.version_floor);
+            entry.raise_version_floor(&mut self.history, options.version_floor);
             info.version_floor = entry.info.version_floor;
         }
-        Ok(self.replace(info))
+        Ok(self.replace_bucket(info))
     }
 
     /// Drops a bucket. Its name may be used again, for a new bucket with other keys.
@@ -645,7 +645,7 @@ impl Catalogue {
             self.history.record_drop(name);
         }
         self.entries.remove(name);
-        self.index();
+        self.rebuild_lookups();
         Ok(info)
     }
 
@@ -687,7 +687,7 @@ impl Catalogue {
         }
         for entry in &encoded.entries {
             check_name(&entry.info.name).map_err(|_| BadCatalogue)?;
-            check(&entry.info, u8::MAX).map_err(|_| BadCatalogue)?;
+            check_settings(&entry.info, u8::MAX).map_err(|_| BadCatalogue)?;
             let mut indexes = entry.info.indexes.iter();
             if indexes.any(|index| index.pointer.len() > POINTER_BYTES_MAX) {
                 return Err(BadCatalogue);
@@ -701,7 +701,7 @@ impl Catalogue {
     }
 }
 
-fn shorten(name: &str) -> String {
+fn truncate_name(name: &str) -> String {
     name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
 }
 
@@ -736,7 +736,7 @@ fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> 
         return Err(invalid(format!(
             "{:?} is no JSON pointer of at most {POINTER_BYTES_MAX} bytes, such as /address/city. In a \
              field's name, write ~0 for ~ and ~1 for /",
-            shorten(pointer)
+            truncate_name(pointer)
         )));
     }
     mode::of(bucket).takes_indexes.map_err(invalid)?;
@@ -765,7 +765,7 @@ fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), Error
     Ok(())
 }
 
-fn apply(info: &mut BucketInfo, options: &BucketOptions) {
+fn apply_options(info: &mut BucketInfo, options: &BucketOptions) {
     info.r = options.r.unwrap_or(info.r);
     info.w = options.w.unwrap_or(info.w);
     info.pr = options.pr.unwrap_or(info.pr);
@@ -778,7 +778,7 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
     info.siblings_max = options.siblings_max.unwrap_or(info.siblings_max);
 }
 
-fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
+fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
     let n = info.n;
     if n == 0 || (replicas_limit < n && info.placed.is_none()) {
         return Err(invalid(format!(

@@ -59,7 +59,7 @@ impl VersionHistory {
     }
 
     /// Returns a floor of at least `wanted` that replaces `old`, and lifts the ceiling to it.
-    pub(super) fn raise(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
+    pub(super) fn raise_floor(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
         let above_collected = old.version + self.gc_epoch.saturating_sub(old.gc_epoch);
         let version = wanted.max(above_collected);
         self.offset += version.saturating_sub(self.ceiling());
@@ -73,24 +73,24 @@ impl VersionHistory {
     pub(super) fn record_drop(&mut self, name: &str) {
         self.dropped.insert(name.to_owned());
         if self.dropped.len() > DROPPED_MAX {
-            self.forget_names();
+            self.forget_dropped_names();
         }
     }
 
     /// Records a forced change. The lost majority may have had epochs and buckets that no survivor knows.
-    pub(super) fn record_force(&mut self, epoch: RingEpoch) {
+    pub(super) fn record_forced_change(&mut self, epoch: RingEpoch) {
         self.forced_in = epoch;
         self.offset += UNSEEN_EPOCHS << 32;
-        self.forget_names();
+        self.forget_dropped_names();
     }
 
-    fn forget_names(&mut self) {
+    fn forget_dropped_names(&mut self) {
         self.dropped.clear();
         self.has_forgotten = true;
     }
 
     /// True if an earlier bucket of this name may have given out versions.
-    pub(super) fn may_have_had(&self, name: &str) -> bool {
+    pub(super) fn may_have_used_name(&self, name: &str) -> bool {
         self.has_forgotten || self.dropped.contains(name)
     }
 }

@@ -42,12 +42,12 @@ struct PeerHeartbeats {
 }
 
 impl PeerHeartbeats {
-    const fn is_lost(self) -> bool {
+    const fn is_unreachable(self) -> bool {
         self.unanswered > UNANSWERED_MAX
     }
 
     const fn is_awaited(self) -> bool {
-        self.unanswered > 0 && !self.is_lost()
+        self.unanswered > 0 && !self.is_unreachable()
     }
 }
 
@@ -81,11 +81,13 @@ impl Heartbeats {
 
     /// False if the peer has stopped answering this node.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_none_or(|peer| !peer.is_lost())
+        self.peers
+            .get(&node)
+            .is_none_or(|peer| !peer.is_unreachable())
     }
 
     /// Sets where this node serves a protocol. The peers learn of a change at once.
-    pub(crate) fn offer(
+    pub(crate) fn advertise_address(
         &mut self,
         now: Instant,
         protocol: ClientProtocol,
@@ -124,13 +126,13 @@ impl Heartbeats {
         }
     }
 
-    /// Returns when [`timeout`](Self::timeout) must be called next.
+    /// Returns when [`on_timeout`](Self::on_timeout) must be called next.
     pub(crate) const fn next_timeout(&self) -> Instant {
         self.next_timeout
     }
 
     /// Sends the heartbeats that are due. `peers` are all other nodes.
-    pub(crate) fn timeout(&mut self, out: &mut Outbox, now: Instant, peers: &[NodeId]) {
+    pub(crate) fn on_timeout(&mut self, out: &mut Outbox, now: Instant, peers: &[NodeId]) {
         let is_round = self.next_round <= now;
         if is_round {
             self.next_round = now + INTERVAL;
@@ -138,7 +140,7 @@ impl Heartbeats {
             self.peers = peers.iter().map(known).collect();
             self.addresses.retain(|node, _| peers.contains(node));
         }
-        let id = self.id(now);
+        let id = self.heartbeat_id_at(now);
         for (&node, peer) in &mut self.peers {
             if is_round || peer.is_awaited() {
                 let addresses = self.own_addresses.clone();
@@ -164,8 +166,14 @@ impl Heartbeats {
         clippy::wildcard_enum_match_arm,
         reason = "other messages show only that the peer can send"
     )]
-    pub(crate) fn hear(&mut self, out: &mut Outbox, now: Instant, from: NodeId, what: &Message) {
-        let id = self.id(now);
+    pub(crate) fn on_message(
+        &mut self,
+        out: &mut Outbox,
+        now: Instant,
+        from: NodeId,
+        what: &Message,
+    ) {
+        let id = self.heartbeat_id_at(now);
         if let Message::Heartbeat { addresses, .. } | Message::HeartbeatAnswer { addresses, .. } =
             what
         {
@@ -184,17 +192,19 @@ impl Heartbeats {
             // A restarted peer counts as within reach again. It may report that it is ready before
             // it has answered its first heartbeat.
             Message::Announce { who, .. } => {
-                peer.boot.replace(who.boot) != Some(who.boot) && peer.is_lost()
+                peer.boot.replace(who.boot) != Some(who.boot) && peer.is_unreachable()
             }
             _ => false,
         };
         if is_reached {
-            if peer.is_lost() {
+            if peer.is_unreachable() {
                 out.event(Event::WithinReach { node: from });
                 out.emit(InternalEvent::Reached(from));
             }
             peer.unanswered = 0;
-        } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + RESEND_INTERVAL <= now) {
+        } else if peer.is_unreachable()
+            && peer.prompted.is_none_or(|at| at + RESEND_INTERVAL <= now)
+        {
             // A message came from an unreachable peer, so the link may work again: send a heartbeat now.
             peer.prompted = Some(now);
             let addresses = self.own_addresses.clone();
@@ -204,10 +214,10 @@ impl Heartbeats {
 
     /// True if this process has sent the heartbeat with this id within the last `FRESH_MS`.
     pub(crate) const fn is_fresh(&self, id: RpcId, now: Instant) -> bool {
-        self.id(now).0.wrapping_sub(id.0) <= FRESH_MS
+        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= FRESH_MS
     }
 
-    const fn id(&self, now: Instant) -> RpcId {
+    const fn heartbeat_id_at(&self, now: Instant) -> RpcId {
         RpcId(self.first_id.wrapping_add(now.as_nanos() / 1_000_000))
     }
 
@@ -248,7 +258,8 @@ mod tests {
         /// Runs the next timeout, `late_ms` too late. Returns the heartbeat to n2, if there is one.
         fn wake(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
-            self.heartbeats.timeout(&mut self.out, self.now, &[node(2)]);
+            self.heartbeats
+                .on_timeout(&mut self.out, self.now, &[node(2)]);
             sent(&mut self.out)
                 .pop()
                 .map(|(_, message)| heartbeat_id(&message))
@@ -256,7 +267,7 @@ mod tests {
 
         fn hear(&mut self, message: &Message) {
             self.heartbeats
-                .hear(&mut self.out, self.now, node(2), message);
+                .on_message(&mut self.out, self.now, node(2), message);
         }
 
         fn reaches(&self) -> bool {
@@ -297,7 +308,7 @@ mod tests {
         let mut peer = Heartbeats::new(0, Instant::START);
         let id = test.wake(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
-            peer.offer(test.now, ClientProtocol::Redis, address.map(str::to_owned));
+            peer.advertise_address(test.now, ClientProtocol::Redis, address.map(str::to_owned));
             test.hear(&peer.answer(id, 1));
             assert_eq!(test.heartbeats.redis_address_of(node(2)), address);
         }
@@ -309,10 +320,14 @@ mod tests {
     fn only_a_changed_address_brings_the_next_heartbeat_forward() {
         let mut test = Test::new();
         test.wake(0);
-        test.heartbeats.offer(test.now, ClientProtocol::Redis, None);
-        assert!(test.now < test.heartbeats.next_timeout());
         test.heartbeats
-            .offer(test.now, ClientProtocol::Redis, Some("a:6379".to_owned()));
+            .advertise_address(test.now, ClientProtocol::Redis, None);
+        assert!(test.now < test.heartbeats.next_timeout());
+        test.heartbeats.advertise_address(
+            test.now,
+            ClientProtocol::Redis,
+            Some("a:6379".to_owned()),
+        );
         assert_eq!(test.now, test.heartbeats.next_timeout());
         assert!(test.wake(0).is_some());
     }

@@ -34,7 +34,7 @@ impl Default for Hedging {
 
 impl Hedging {
     /// Records the start of a read, which adds to the budget.
-    pub(crate) fn read(&mut self) {
+    pub(crate) fn record_read(&mut self) {
         self.reads += 1;
         self.credit = MOST.min(self.credit + DEPOSIT_PER_READ);
     }
@@ -78,13 +78,13 @@ mod tests {
     fn a_twentieth_of_all_reads_may_be_hedged_and_a_few_at_once() {
         let mut hedging = Hedging::default();
         for _ in 0..10_000 {
-            hedging.read();
+            hedging.record_read();
             hedging.try_hedge();
         }
         assert!((500..=510).contains(&hedging.hedged()), "{hedging:?}");
         assert!(hedging.denied() > 9_000 && hedging.is_within_budget());
         for _ in 0..10_000 {
-            hedging.read();
+            hedging.record_read();
         }
         let before = hedging.hedged();
         while hedging.try_hedge() {}

@@ -84,12 +84,12 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
 }
 
 /// Explains to people why this node cannot issue a timestamp. None unless `limit` is an error of
-/// [`HybridClock::take`].
+/// [`HybridClock::next_stamp`].
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the other limits are not about time"
 )]
-pub(crate) const fn explain(limit: Limit) -> Option<&'static str> {
+pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(WHY_NO_TIME),
         Limit::ClockSkew => Some(
@@ -127,7 +127,7 @@ fn mono_ms(now: Moment) -> i64 {
     i64::try_from(now.mono.as_nanos() / 1_000_000).unwrap_or(i64::MAX)
 }
 
-fn offset(wall_ms: u64, now: Moment) -> i64 {
+fn offset_from_monotonic(wall_ms: u64, now: Moment) -> i64 {
     i64::try_from(wall_ms)
         .unwrap_or(i64::MAX)
         .saturating_sub(mono_ms(now))
@@ -139,8 +139,8 @@ fn wall_ms(offset: i64, now: Moment) -> u64 {
 
 /// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index
 /// `position`.
-fn nth(offsets: &[i64], position: usize, now: Moment) -> i64 {
-    let own = offset(now.wall_ms, now);
+fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
+    let own = offset_from_monotonic(now.wall_ms, now);
     match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
         Ordering::Less => offsets[position],
         Ordering::Equal => own,
@@ -167,16 +167,16 @@ impl HybridClock {
     ///
     /// Network delay can make a clock seem late, but never early. So the highest of similar
     /// readings is the best, and a lower one lowers the estimate by only a millisecond.
-    pub(crate) fn heard(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
-        let read = offset(wall_ms, now);
+    pub(crate) fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
+        let read = offset_from_monotonic(wall_ms, now);
         let known = self.heard.entry(peer).or_insert(read);
         let delayed = read < *known && *known - read < DELAY_MAX_MS;
         *known = if delayed { *known - 1 } else { read };
-        self.sort();
-        self.confirmed = self.agreed(now).or(self.confirmed);
+        self.rebuild_offsets();
+        self.confirmed = self.majority_offset(now).or(self.confirmed);
     }
 
-    fn sort(&mut self) {
+    fn rebuild_offsets(&mut self) {
         self.offsets.clear();
         self.offsets.extend(self.heard.values());
         self.offsets.sort_unstable();
@@ -190,26 +190,26 @@ impl HybridClock {
 
     /// Sets the other members of the ring. A majority of clocks is counted among all of them,
     /// including those that have not reported their time yet.
-    pub(crate) fn expect(&mut self, members: Vec<NodeId>) {
+    pub(crate) fn set_ring_members(&mut self, members: Vec<NodeId>) {
         self.members = members;
-        self.sort();
+        self.rebuild_offsets();
     }
 
     /// Sets the other members of this node's site. A majority of their clocks is enough while no majority of
     /// all agrees.
     pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
         self.site = members;
-        self.sort();
+        self.rebuild_offsets();
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
     pub(crate) fn retain(&mut self, is_peer: impl Fn(NodeId) -> bool) {
         self.heard.retain(|peer, _| is_peer(*peer));
-        self.sort();
+        self.rebuild_offsets();
     }
 
     fn median(&self, now: Moment) -> i64 {
-        nth(&self.offsets, self.offsets.len() / 2, now)
+        nth_clock_offset(&self.offsets, self.offsets.len() / 2, now)
     }
 
     /// True if the clocks of a majority are known, our own included.
@@ -220,14 +220,14 @@ impl HybridClock {
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of the
     /// clocks confirms it now.
-    fn agreed(&self, now: Moment) -> Option<i64> {
+    fn majority_offset(&self, now: Moment) -> Option<i64> {
         let among = |offsets: &[i64], unheard| {
             let known = offsets.len() + 1;
             let majority = usize::midpoint(known, unheard) + 1;
-            let earliest = nth(offsets, known.checked_sub(majority)?, now);
-            let latest = nth(offsets, majority - 1, now);
+            let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
+            let latest = nth_clock_offset(offsets, majority - 1, now);
             (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS)
-                .then(|| nth(offsets, offsets.len() / 2, now))
+                .then(|| nth_clock_offset(offsets, offsets.len() / 2, now))
         };
         let in_site = || {
             among(
@@ -241,13 +241,13 @@ impl HybridClock {
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
     /// the start.
     pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
-        let offset = self.agreed(now).or(self.confirmed)?;
+        let offset = self.majority_offset(now).or(self.confirmed)?;
         Some(wall_ms(offset, now))
     }
 
     /// Returns the cluster's time in unix milliseconds, as confirmed by a majority of the clocks.
     /// Without such a confirmation, returns the median of the known clocks.
-    pub(crate) fn guess_ms(&self, now: Moment) -> u64 {
+    pub(crate) fn estimated_time_ms(&self, now: Moment) -> u64 {
         let median = || wall_ms(self.median(now), now);
         self.confirmed_ms(now).unwrap_or_else(median)
     }
@@ -259,14 +259,16 @@ impl HybridClock {
     }
 
     /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
-    fn is_ahead(&self, stamp: Stamp, now: Moment) -> bool {
-        self.guess_ms(now).saturating_add(STAMP_AHEAD_MAX_MS) < stamp.ms()
+    fn is_too_far_ahead(&self, stamp: Stamp, now: Moment) -> bool {
+        self.estimated_time_ms(now)
+            .saturating_add(STAMP_AHEAD_MAX_MS)
+            < stamp.ms()
     }
 
     /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
     /// if the timestamp is too far ahead of the time.
     pub(crate) fn observe(&mut self, stamp: Stamp, now: Moment) -> bool {
-        let follows = !self.is_ahead(stamp, now);
+        let follows = !self.is_too_far_ahead(stamp, now);
         if follows {
             self.last = self.last.max(stamp);
         }
@@ -276,16 +278,18 @@ impl HybridClock {
     /// Moves this clock back if it ran ahead while most of the cluster's clocks were wrong, and
     /// they now agree on an earlier time. Returns by how many milliseconds its timestamps were
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
-    pub(crate) fn correct(&mut self, now: Moment) -> Option<u64> {
+    pub(crate) fn rewind_if_ahead(&mut self, now: Moment) -> Option<u64> {
         let bound_ms = match self.bound {
             Bound::Unread(_) => 0,
             Bound::Known { ms, .. } => ms,
         };
         let latest_ms = self.last.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
-        if !self.is_ahead(Stamp::at_ms(latest_ms), now) || self.agreed(now).is_none() {
+        if !self.is_too_far_ahead(Stamp::at_ms(latest_ms), now)
+            || self.majority_offset(now).is_none()
+        {
             return None;
         }
-        let time_ms = self.guess_ms(now);
+        let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
         self.last = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let Bound::Known { ms, .. } = &mut self.bound {
@@ -296,10 +300,10 @@ impl HybridClock {
     }
 
     /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
-    pub(crate) fn take(&mut self, now: Moment) -> Result<Stamp, Limit> {
+    pub(crate) fn next_stamp(&mut self, now: Moment) -> Result<Stamp, Limit> {
         let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
         let stamp = Stamp::at_ms(time_ms).max(self.last.next());
-        if self.is_ahead(stamp, now) {
+        if self.is_too_far_ahead(stamp, now) {
             return Err(Limit::ClockSkew);
         }
         let Bound::Known { ms, .. } = self.bound else {
@@ -313,19 +317,19 @@ impl HybridClock {
     }
 
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
-    /// [`reading`](Self::reading) records that request.
+    /// [`begin_bound_read`](Self::begin_bound_read) records that request.
     pub(crate) const fn needs_stored_bound(&self) -> bool {
         matches!(self.bound, Bound::Unread(None))
     }
 
     /// Records the ticket (id) of the store command that reads the saved upper bound on timestamps.
-    pub(crate) fn reading(&mut self, ticket: Ticket) {
+    pub(crate) fn begin_bound_read(&mut self, ticket: Ticket) {
         self.bound = Bound::Unread(Some(ticket));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `ticket` belongs to another
     /// store command. An unreadable bound is assumed to be `BOUND_AHEAD_MS` ahead of the time.
-    pub(crate) fn read(
+    pub(crate) fn on_bound_read(
         &mut self,
         ticket: Ticket,
         value: &Result<Option<Bytes>, Unreadable>,
@@ -336,8 +340,9 @@ impl HybridClock {
         }
         let ms = match value {
             Ok(None) => 0,
-            Ok(Some(bytes)) => decode(bytes).unwrap_or_else(|| self.guess_ms(now) + BOUND_AHEAD_MS),
-            Err(_) => self.guess_ms(now) + BOUND_AHEAD_MS,
+            Ok(Some(bytes)) => decode_stamp_bound(bytes)
+                .unwrap_or_else(|| self.estimated_time_ms(now) + BOUND_AHEAD_MS),
+            Err(_) => self.estimated_time_ms(now) + BOUND_AHEAD_MS,
         };
         self.last = self.last.max(Stamp::at_ms(ms));
         self.bound = Bound::Known { ms, writing: None };
@@ -345,8 +350,8 @@ impl HybridClock {
     }
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
-    pub(crate) fn extend(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
-        let time = self.guess_ms(now);
+    pub(crate) fn extend_stamp_bound(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
+        let time = self.estimated_time_ms(now);
         let taken = self.last.ms();
         let Bound::Known { ms, writing } = &mut self.bound else {
             return None;
@@ -361,13 +366,13 @@ impl HybridClock {
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_BOUND_KEY),
-            value: encode(ms),
+            value: encode_stamp_bound(ms),
         })
     }
 
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `ticket` belongs to another store command.
-    pub(crate) fn written(&mut self, ticket: Ticket, stored: bool) -> bool {
+    pub(crate) fn on_bound_written(&mut self, ticket: Ticket, stored: bool) -> bool {
         let Bound::Known { ms, writing } = &mut self.bound else {
             return false;
         };
@@ -382,14 +387,14 @@ impl HybridClock {
 }
 
 /// Encodes the bound on timestamps for the store: magic and version, milliseconds, checksum.
-fn encode(ms: u64) -> Bytes {
+fn encode_stamp_bound(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
     metadata::with_checksum(out)
 }
 
-fn decode(bytes: &[u8]) -> Option<u64> {
-    let ms = metadata::checked(bytes)?.strip_prefix(b"QSB\x01")?;
+fn decode_stamp_bound(bytes: &[u8]) -> Option<u64> {
+    let ms = metadata::verify_checksum(bytes)?.strip_prefix(b"QSB\x01")?;
     ms.try_into().ok().map(u64::from_le_bytes)
 }
 
@@ -417,13 +422,16 @@ mod tests {
     fn clock() -> HybridClock {
         let mut clock = HybridClock::new();
         let now = at(0, START_MS);
-        clock.heard(peer(2), START_MS, now);
-        clock.heard(peer(3), START_MS, now);
-        clock.reading(Ticket(1));
-        assert!(clock.read(Ticket(1), &Ok(None), now));
-        assert!(clock.extend(now, Ticket(2)).is_some());
-        assert!(clock.extend(now, Ticket(3)).is_none(), "one at a time");
-        assert!(clock.written(Ticket(2), true));
+        clock.record_peer_clock(peer(2), START_MS, now);
+        clock.record_peer_clock(peer(3), START_MS, now);
+        clock.begin_bound_read(Ticket(1));
+        assert!(clock.on_bound_read(Ticket(1), &Ok(None), now));
+        assert!(clock.extend_stamp_bound(now, Ticket(2)).is_some());
+        assert!(
+            clock.extend_stamp_bound(now, Ticket(3)).is_none(),
+            "one at a time"
+        );
+        assert!(clock.on_bound_written(Ticket(2), true));
         clock
     }
 
@@ -431,7 +439,7 @@ mod tests {
     fn a_clock_that_is_hours_off_is_outvoted() {
         let mut clock = clock();
         for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
-            let stamp = clock.take(at(100, wall)).unwrap();
+            let stamp = clock.next_stamp(at(100, wall)).unwrap();
             assert_eq!(stamp.ms(), START_MS + 100);
         }
         let ahead = Stamp::at_ms(START_MS + HOUR_MS);
@@ -442,8 +450,8 @@ mod tests {
     fn of_two_clocks_the_earlier_is_the_guess() {
         let mut clock = HybridClock::new();
         let now = at(0, START_MS + HOUR_MS);
-        clock.heard(peer(2), START_MS, now);
-        assert_eq!(clock.guess_ms(now), START_MS);
+        clock.record_peer_clock(peer(2), START_MS, now);
+        assert_eq!(clock.estimated_time_ms(now), START_MS);
     }
 
     #[test]
@@ -451,15 +459,15 @@ mod tests {
         let mut clock = clock();
         for mono_ms in [1_000, 2_000] {
             let now = at(mono_ms, START_MS + mono_ms - 5_000);
-            clock.heard(peer(2), START_MS + mono_ms - 30, now);
-            clock.heard(peer(3), START_MS + mono_ms - 20, now);
-            assert!(START_MS + mono_ms - 2 <= clock.guess_ms(now));
+            clock.record_peer_clock(peer(2), START_MS + mono_ms - 30, now);
+            clock.record_peer_clock(peer(3), START_MS + mono_ms - 20, now);
+            assert!(START_MS + mono_ms - 2 <= clock.estimated_time_ms(now));
         }
         let now = at(3_000, START_MS - 2_000);
-        clock.heard(peer(2), START_MS + 1_000, now);
-        clock.heard(peer(3), START_MS + 1_000, now);
+        clock.record_peer_clock(peer(2), START_MS + 1_000, now);
+        clock.record_peer_clock(peer(3), START_MS + 1_000, now);
         assert_eq!(
-            clock.guess_ms(now),
+            clock.estimated_time_ms(now),
             START_MS + 1_000,
             "clocks were put back"
         );
@@ -469,10 +477,13 @@ mod tests {
     fn without_a_majority_of_clocks_no_stamp_is_taken() {
         let mut clock = clock();
         clock.confirmed = None;
-        clock.expect((2..=6).map(peer).collect());
-        assert_eq!(clock.take(at(1, START_MS)), Err(Limit::ClocksCompared));
-        clock.expect((2..=5).map(peer).collect());
-        assert!(clock.take(at(1, START_MS)).is_ok());
+        clock.set_ring_members((2..=6).map(peer).collect());
+        assert_eq!(
+            clock.next_stamp(at(1, START_MS)),
+            Err(Limit::ClocksCompared)
+        );
+        clock.set_ring_members((2..=5).map(peer).collect());
+        assert!(clock.next_stamp(at(1, START_MS)).is_ok());
     }
 
     #[test]
@@ -480,12 +491,12 @@ mod tests {
         for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
             let mut clock = HybridClock::new();
             let now = at(0, wrong);
-            clock.expect(vec![peer(2), peer(3)]);
+            clock.set_ring_members(vec![peer(2), peer(3)]);
             assert_eq!(clock.confirmed_ms(now), None);
-            clock.heard(peer(2), START_MS, now);
+            clock.record_peer_clock(peer(2), START_MS, now);
             assert!(clock.has_majority());
             assert_eq!(clock.confirmed_ms(now), None);
-            clock.heard(peer(3), START_MS, now);
+            clock.record_peer_clock(peer(3), START_MS, now);
             assert_eq!(clock.confirmed_ms(now), Some(START_MS));
         }
     }
@@ -493,10 +504,10 @@ mod tests {
     #[test]
     fn a_confirmed_time_runs_on_when_one_of_two_clocks_jumps() {
         let mut clock = HybridClock::new();
-        clock.expect(vec![peer(2)]);
-        clock.heard(peer(2), START_MS, at(0, START_MS));
+        clock.set_ring_members(vec![peer(2)]);
+        clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
         let now = at(5_000, START_MS - HOUR_MS);
-        clock.heard(peer(2), START_MS + 5_000, now);
+        clock.record_peer_clock(peer(2), START_MS + 5_000, now);
         assert_eq!(clock.confirmed_ms(now), Some(START_MS + 5_000));
     }
 
@@ -515,9 +526,9 @@ mod tests {
             let wall = |at: usize| START_MS.saturating_add_signed(clocks[at].1);
             let mut clock = HybridClock::new();
             let now = at(0, wall(0));
-            clock.expect((1..clocks.len() as u64).map(peer).collect());
+            clock.set_ring_members((1..clocks.len() as u64).map(peer).collect());
             for other in 1..clocks.len() {
-                clock.heard(peer(other as u64), wall(other), now);
+                clock.record_peer_clock(peer(other as u64), wall(other), now);
                 let error = clock.confirmed_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
                 assert!(error <= UNCERTAINTY_MAX_MS);
             }
@@ -528,11 +539,11 @@ mod tests {
     #[test]
     fn stamps_rise_though_clocks_go_back() {
         let mut clock = clock();
-        let mut before = clock.take(at(500, START_MS + 500)).unwrap();
+        let mut before = clock.next_stamp(at(500, START_MS + 500)).unwrap();
         for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
             let now = at(500, wall);
-            clock.heard(peer(2), wall, now);
-            let stamp = clock.take(now).unwrap();
+            clock.record_peer_clock(peer(2), wall, now);
+            let stamp = clock.next_stamp(now).unwrap();
             assert!(before < stamp);
             before = stamp;
         }
@@ -541,9 +552,9 @@ mod tests {
     #[test]
     fn a_process_goes_on_above_the_stamps_of_the_one_before() {
         let mut first = clock();
-        let stamp = first.take(at(900, START_MS + 900)).unwrap();
+        let stamp = first.next_stamp(at(900, START_MS + 900)).unwrap();
         let write = first
-            .extend(at(3_000, START_MS + 3_000), Ticket(4))
+            .extend_stamp_bound(at(3_000, START_MS + 3_000), Ticket(4))
             .unwrap();
         let Write::Put { value, .. } = write else {
             unreachable!("a bound is put")
@@ -551,26 +562,26 @@ mod tests {
         let mut second = HybridClock::new();
         let now = at(0, START_MS - 19_000);
         assert_eq!(
-            second.take(now),
+            second.next_stamp(now),
             Err(Limit::StampLease),
             "nothing is known yet"
         );
-        second.reading(Ticket(1));
-        second.read(Ticket(1), &Ok(Some(value)), now);
+        second.begin_bound_read(Ticket(1));
+        second.on_bound_read(Ticket(1), &Ok(Some(value)), now);
         assert_eq!(
-            second.take(now),
+            second.next_stamp(now),
             Err(Limit::ClockSkew),
             "the clock is too far behind"
         );
         let now = at(0, START_MS);
         assert_eq!(
-            second.take(now),
+            second.next_stamp(now),
             Err(Limit::StampLease),
             "all of them may be used"
         );
-        second.extend(now, Ticket(2)).unwrap();
-        assert!(second.written(Ticket(2), true));
-        assert!(stamp < second.take(now).unwrap());
+        second.extend_stamp_bound(now, Ticket(2)).unwrap();
+        assert!(second.on_bound_written(Ticket(2), true));
+        assert!(stamp < second.next_stamp(now).unwrap());
     }
 
     /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
@@ -578,30 +589,34 @@ mod tests {
     fn excursion(clock: &mut HybridClock) -> Write {
         let now = at(1_000, START_MS + HOUR_MS);
         for id in [2, 3] {
-            clock.heard(peer(id), now.wall_ms, now);
+            clock.record_peer_clock(peer(id), now.wall_ms, now);
         }
-        let write = clock.extend(now, Ticket(7)).unwrap();
-        assert!(clock.written(Ticket(7), true));
-        assert!(START_MS + HOUR_MS <= clock.take(now).unwrap().ms());
+        let write = clock.extend_stamp_bound(now, Ticket(7)).unwrap();
+        assert!(clock.on_bound_written(Ticket(7), true));
+        assert!(START_MS + HOUR_MS <= clock.next_stamp(now).unwrap().ms());
         write
     }
 
     #[test]
     fn stamps_come_back_when_most_clocks_were_ahead_and_are_right_again() {
         let mut clock = clock();
-        let before = clock.take(at(900, START_MS + 900)).unwrap();
+        let before = clock.next_stamp(at(900, START_MS + 900)).unwrap();
         excursion(&mut clock);
         let now = at(5_000, START_MS + 5_000);
-        assert_eq!(clock.correct(now), None, "the others were not heard yet");
-        clock.heard(peer(2), now.wall_ms, now);
-        assert_eq!(clock.take(now), Err(Limit::ClockSkew));
-        assert_eq!(clock.correct(now), Some(HOUR_MS - 5_000));
-        assert_eq!(clock.correct(now), None, "once");
-        let stamp = clock.take(now).unwrap();
+        assert_eq!(
+            clock.rewind_if_ahead(now),
+            None,
+            "the others were not heard yet"
+        );
+        clock.record_peer_clock(peer(2), now.wall_ms, now);
+        assert_eq!(clock.next_stamp(now), Err(Limit::ClockSkew));
+        assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
+        assert_eq!(clock.rewind_if_ahead(now), None, "once");
+        let stamp = clock.next_stamp(now).unwrap();
         assert!(before < stamp && stamp.ms() <= now.wall_ms + SKEW_MAX_MS);
         let of_then = Stamp::at_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(of_then, now));
-        assert!(clock.take(now).unwrap() < of_then);
+        assert!(clock.next_stamp(now).unwrap() < of_then);
     }
 
     #[test]
@@ -611,13 +626,13 @@ mod tests {
         };
         let mut second = HybridClock::new();
         let now = at(0, START_MS + 9_000);
-        second.reading(Ticket(1));
-        second.read(Ticket(1), &Ok(Some(value)), now);
-        second.heard(peer(2), START_MS - HOUR_MS, now);
-        assert_eq!(second.correct(now), None, "two clocks that differ");
-        second.heard(peer(3), now.wall_ms, now);
-        assert!(second.correct(now).is_some());
-        assert!(second.take(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
+        second.begin_bound_read(Ticket(1));
+        second.on_bound_read(Ticket(1), &Ok(Some(value)), now);
+        second.record_peer_clock(peer(2), START_MS - HOUR_MS, now);
+        assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
+        second.record_peer_clock(peer(3), now.wall_ms, now);
+        assert!(second.rewind_if_ahead(now).is_some());
+        assert!(second.next_stamp(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
     }
 
     #[test]
@@ -626,13 +641,13 @@ mod tests {
         for start in 0..100 {
             let now = at(0, START_MS + start * 1_000);
             let mut clock = HybridClock::new();
-            clock.reading(Ticket(1));
-            assert!(clock.read(Ticket(1), &Ok(stored), now));
-            let Some(Write::Put { value, .. }) = clock.extend(now, Ticket(2)) else {
+            clock.begin_bound_read(Ticket(1));
+            assert!(clock.on_bound_read(Ticket(1), &Ok(stored), now));
+            let Some(Write::Put { value, .. }) = clock.extend_stamp_bound(now, Ticket(2)) else {
                 unreachable!("all stamps up to the bound may have been taken")
             };
-            assert!(clock.written(Ticket(2), true));
-            let stamp = clock.take(now).unwrap();
+            assert!(clock.on_bound_written(Ticket(2), true));
+            let stamp = clock.next_stamp(now).unwrap();
             assert!(stamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
             stored = Some(value);
         }
@@ -642,23 +657,26 @@ mod tests {
     fn no_stamp_is_taken_beyond_what_is_durable() {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
-        assert_eq!(clock.take(late), Err(Limit::StampLease));
-        clock.extend(late, Ticket(5)).unwrap();
-        assert!(clock.written(Ticket(5), false), "refused by the disk");
-        assert_eq!(clock.take(late), Err(Limit::StampLease));
-        clock.extend(late, Ticket(6)).unwrap();
-        assert!(clock.written(Ticket(6), true));
-        assert!(clock.take(late).is_ok());
+        assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
+        clock.extend_stamp_bound(late, Ticket(5)).unwrap();
+        assert!(
+            clock.on_bound_written(Ticket(5), false),
+            "refused by the disk"
+        );
+        assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
+        clock.extend_stamp_bound(late, Ticket(6)).unwrap();
+        assert!(clock.on_bound_written(Ticket(6), true));
+        assert!(clock.next_stamp(late).is_ok());
     }
 
     #[test]
     fn damage_to_the_stored_bound_is_noticed() {
-        let good = encode(START_MS);
-        assert_eq!(decode(&good), Some(START_MS));
+        let good = encode_stamp_bound(START_MS);
+        assert_eq!(decode_stamp_bound(&good), Some(START_MS));
         for bit in 0..good.len() * 8 {
             let mut bad = good.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode(&bad), None);
+            assert_eq!(decode_stamp_bound(&bad), None);
         }
     }
 }

@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// Records a node's request to join, and returns what it needs to start. That gives it no rights.
-    pub(crate) fn welcome(
+    pub(crate) fn on_join_request(
         &mut self,
         out: &mut Outbox,
         member: &Member,
@@ -102,7 +102,7 @@ impl Cluster {
             cluster_name: self.name.clone(),
             ring: self.founding.to_bytes().into(),
             config: self.config.to_bytes().into(),
-            members: records_to_bytes(&self.records(&self.config)),
+            members: records_to_bytes(&self.member_records(&self.config)),
         })
     }
 
@@ -156,7 +156,7 @@ impl Cluster {
         if at == asks.address {
             return Ok(());
         }
-        if known.id == self.me || self.has_heard(known.id) {
+        if known.id == self.me || self.is_seen_alive(known.id) {
             let name = &known.name;
             let says = &asks.address;
             let message = format!(
@@ -166,7 +166,7 @@ impl Cluster {
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         let version = self.addresses.version(known.id).saturating_add(1);
-        if self.relocate(out, known.id, &asks.address, version) {
+        if self.update_member_address(out, known.id, &asks.address, version) {
             self.broadcast_members(out);
         }
         Ok(())
@@ -175,7 +175,7 @@ impl Cluster {
     /// If the cluster knows a wrong address for this node, announces the right address with a
     /// higher version.
     pub(crate) fn correct_own_address(&mut self, out: &mut Outbox) {
-        let Some(own) = self.addresses.own().cloned() else {
+        let Some(own) = self.addresses.own_member().cloned() else {
             return;
         };
         let version = self.addresses.version(own.id);
@@ -201,12 +201,12 @@ impl Cluster {
             return;
         }
         let peers = self.all_peers();
-        self.addresses.mark_unaware(peers);
+        self.addresses.mark_peers_to_notify(peers);
         self.broadcast_members(out);
     }
 
     /// Records another address of a ring member. True if the address book has changed.
-    pub(crate) fn relocate(
+    pub(crate) fn update_member_address(
         &mut self,
         out: &mut Outbox,
         node: NodeId,
@@ -243,12 +243,12 @@ impl Cluster {
         let listed = config.member(node);
         let moved = listed.is_some_and(|member| member.address != address);
         if moved && config.previous == 0 && node != self.me {
-            self.relocate(out, node, address, 0);
+            self.update_member_address(out, node, address, 0);
         }
     }
 
     /// True if gossip has heard from the node and does not consider it down.
-    fn has_heard(&self, node: NodeId) -> bool {
+    fn is_seen_alive(&self, node: NodeId) -> bool {
         let row = self.gossip.row(node);
         row.is_some_and(|(row, _)| row.state != State::Down && row.incarnation != 0)
     }
@@ -257,11 +257,11 @@ impl Cluster {
     pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
         let after = self.limits.forget_after;
-        self.addresses.expire(now, after);
+        self.addresses.expire_removals(now, after);
         let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
         let mut lost = Vec::new();
         for node in all {
-            let heard = self.has_heard(node) || node == self.me;
+            let heard = self.is_seen_alive(node) || node == self.me;
             if let Some(pending) = self.pending_members.get_mut(&node) {
                 if heard {
                     pending.heard = LastHeard::now(now);
@@ -281,7 +281,7 @@ impl Cluster {
     /// Ends all contact with a node. If it starts again, it notices that nobody calls, and asks to join.
     fn disconnect(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove(node);
-        self.addresses.reached(node);
+        self.addresses.mark_peer_notified(node);
         out.push(Output::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
@@ -310,7 +310,7 @@ impl Cluster {
             version,
             since,
         };
-        let has_changed = self.addresses.forget(gone);
+        let has_changed = self.addresses.record_removal(gone);
         if has_changed {
             self.disconnect(out, id);
         }
@@ -319,9 +319,9 @@ impl Cluster {
 
     /// Handles an operator's request to forget a node outside the ring. Fails while that node is
     /// up.
-    pub(crate) fn forget(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
+    pub(crate) fn forget_node(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
         let id = NodeId::of_name(name);
-        if self.has_heard(id) || id == self.me {
+        if self.is_seen_alive(id) || id == self.me {
             let message = format!(
                 "{name} is not in the ring, and is up: stop it, and say so again once \
                  cluster status shows it down"
@@ -363,7 +363,8 @@ impl Cluster {
             return self.apply_removal(out, member, version, heard);
         }
         if self.config.member(member.id).is_some() {
-            return version != 0 && self.relocate(out, member.id, &member.address, version);
+            return version != 0
+                && self.update_member_address(out, member.id, &member.address, version);
         }
         self.upsert_pending(
             out,
@@ -409,13 +410,13 @@ impl Cluster {
     pub(crate) fn retain_departed_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = LastHeard::now(self.now.mono);
         self.remove_dead_members(out, before);
-        for member in leavers(before, &self.config.dead.clone()) {
+        for member in surviving_members(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (
                     self.with_current_address(member),
                     self.addresses.version(member.id),
                 );
-                self.addresses.leave(member.id);
+                self.addresses.remove_address(member.id);
                 self.upsert_pending(
                     out,
                     PendingMember {
@@ -481,7 +482,7 @@ impl Cluster {
 
     /// Sends the list of known nodes to some peers.
     pub(crate) fn send_members(&self, out: &mut Outbox, peers: &[NodeId]) {
-        let known = self.records(&self.config);
+        let known = self.member_records(&self.config);
         if known.is_empty() {
             return;
         }
@@ -501,23 +502,26 @@ impl Cluster {
 
     /// Stores the list of known nodes.
     fn store_members(&self, out: &mut Outbox) {
-        let members = self.members_after(out.adopting().unwrap_or(&self.config));
+        let members = self.known_members_write(out.config_being_stored().unwrap_or(&self.config));
         out.persist(vec![members], Continuation::Nothing);
     }
 
     /// Returns the store write that saves the known nodes that the configuration `after` does not
     /// list. The caller must store this write and `after` in one batch. Otherwise a crash between
     /// the two would lose track of nodes that have left.
-    pub(crate) fn members_after(&self, after: &ClusterConfig) -> Write {
-        Write::meta(META_MEMBERS_KEY, records_to_bytes(&self.records(after)))
+    pub(crate) fn known_members_write(&self, after: &ClusterConfig) -> Write {
+        Write::meta(
+            META_MEMBERS_KEY,
+            records_to_bytes(&self.member_records(after)),
+        )
     }
 
     /// Returns what this node knows about members beyond the configuration `after`: nodes outside
     /// the ring, changed addresses, and nodes that an operator has removed.
-    fn records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
+    fn member_records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: BTreeMap<NodeId, MemberRecord> = BTreeMap::new();
-        for gone in self.addresses.gone() {
+        for gone in self.addresses.removed_nodes() {
             let record = MemberRecord {
                 version: gone.version,
                 away_s: gone.since.elapsed(now).as_secs(),
@@ -526,7 +530,7 @@ impl Cluster {
             };
             all.insert(gone.member.id, record);
         }
-        for member in leavers(&self.config, &after.dead) {
+        for member in surviving_members(&self.config, &after.dead) {
             let record = MemberRecord {
                 left: true,
                 ..MemberRecord::from(&self.with_current_address(member))
@@ -546,7 +550,7 @@ impl Cluster {
         for node in after.concerned() {
             all.remove(&node);
         }
-        for (node, address, version) in self.addresses.moved() {
+        for (node, address, version) in self.addresses.moved_members() {
             if let Some(member) = after.member(node).or_else(|| self.config.member(node)) {
                 let record = MemberRecord {
                     address: address.to_owned(),
@@ -562,7 +566,10 @@ impl Cluster {
 
 /// Returns the members of the old and the new ring, except those that `config` declares dead and
 /// those in `dead`, which a later configuration declares dead.
-fn leavers<'a>(config: &'a ClusterConfig, dead: &[NodeId]) -> impl Iterator<Item = &'a Member> {
+fn surviving_members<'a>(
+    config: &'a ClusterConfig,
+    dead: &[NodeId],
+) -> impl Iterator<Item = &'a Member> {
     let old = config.old.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);
     all.filter(|member| !config.dead.contains(&member.id) && !dead.contains(&member.id))

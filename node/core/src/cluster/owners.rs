@@ -69,7 +69,7 @@ impl Cluster {
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a
     /// write needs their quorum as well. Empty if no ring change moves the key.
-    pub(crate) fn others(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn second_ring_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
         let sites = self
             .second_ring(record_key)
             .into_iter()
@@ -78,9 +78,9 @@ impl Cluster {
     }
 
     /// Returns the key's owners in all sites and in both rings, each once.
-    pub(crate) fn holders(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn owners_in_both_rings(&self, record_key: &RecordKey) -> Vec<NodeId> {
         let mut owners = self.owners(record_key);
-        let mut others = self.others(record_key);
+        let mut others = self.second_ring_owners(record_key);
         others.retain(|node| !owners.contains(node));
         owners.append(&mut others);
         owners
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
-    pub(crate) fn home_site(&self, owners: &[NodeId]) -> Option<&str> {
+    pub(crate) fn majority_site(&self, owners: &[NodeId]) -> Option<&str> {
         if !self.has_several_sites() {
             return None;
         }
@@ -228,7 +228,7 @@ impl Cluster {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<NodeId> {
         let mut found = Vec::new();
-        let holders = self.holders(record_key);
+        let holders = self.owners_in_both_rings(record_key);
         for ring in [&*self.ring]
             .into_iter()
             .chain(self.second_ring(record_key))
@@ -268,11 +268,11 @@ impl Cluster {
 
     /// True if this node owns the key, in the old or the new ring during a ring change.
     pub(crate) fn is_owned_here(&self, record_key: &RecordKey) -> bool {
-        self.belongs_to(self.me, record_key)
+        self.is_owned_by(self.me, record_key)
     }
 
     /// True if `node` owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_to(&self, node: NodeId, record_key: &RecordKey) -> bool {
+    pub(crate) fn is_owned_by(&self, node: NodeId, record_key: &RecordKey) -> bool {
         let owns = |ring| {
             self.owners_in(ring, record_key)
                 .any(|site| site.nodes.contains(&node))
@@ -296,8 +296,8 @@ impl Cluster {
 
     /// Returns the buckets whose indexes this node keeps. A site that a bucket has left deletes them, because
     /// they name keys and terms.
-    pub(crate) fn indexed(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
-        let mut indexed = self.catalogue.indexed();
+    pub(crate) fn locally_indexed_buckets(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
+        let mut indexed = self.catalogue.indexed_buckets();
         indexed.retain(|bucket, _| self.is_in_this_site(*bucket));
         indexed
     }

@@ -55,7 +55,7 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// Records that a peer answered after `elapsed`.
-    pub(crate) fn answered(&mut self, peer: NodeId, elapsed: Duration) {
+    pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
         let latency = self.latency.entry(peer).or_insert(RoundTrip {
             smooth_us: sample,
@@ -99,7 +99,7 @@ impl Peers {
         };
         let elapsed = now.since(probe.sent);
         self.probes.remove(&peer);
-        self.answered(peer, elapsed);
+        self.record_latency(peer, elapsed);
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
         if let Some(latency) = self.latency.get_mut(&peer) {
             latency.smooth_us = u64::midpoint(latency.smooth_us, sample);
@@ -108,13 +108,13 @@ impl Peers {
 
     /// Records that a peer has been silent for `elapsed`, which raises its expected latency.
     pub(crate) fn record_timeout(&mut self, peer: NodeId, elapsed: Duration) {
-        if self.expected(peer) < elapsed {
-            self.answered(peer, elapsed);
+        if self.expected_latency(peer) < elapsed {
+            self.record_latency(peer, elapsed);
         }
     }
 
     /// Returns the expected latency of a peer.
-    pub(crate) fn expected(&self, peer: NodeId) -> Duration {
+    pub(crate) fn expected_latency(&self, peer: NodeId) -> Duration {
         self.latency
             .get(&peer)
             .map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
@@ -124,14 +124,14 @@ impl Peers {
     pub(crate) fn record_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
         let first = || nanos(elapsed).saturating_mul(4);
         let usual = self.usual.entry(peer).or_insert_with(first);
-        *usual = within(*usual - *usual / STEP, limits);
+        *usual = clamp_tail_latency(*usual - *usual / STEP, limits);
     }
 
     /// Raises the estimate of a peer's usual read latency, after a read that was slower than that.
     pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let usual = nanos(self.tail_latency(peer, limits));
         let longer = usual + usual / STEP * (READS_PER_SLOW_READ - 1);
-        self.usual.insert(peer, within(longer, limits));
+        self.usual.insert(peer, clamp_tail_latency(longer, limits));
     }
 
     /// Returns the time within which a peer answers nearly all reads.
@@ -141,7 +141,7 @@ impl Peers {
     }
 
     /// Returns the timeout after which another replica should be tried.
-    pub(crate) fn limit(&self, peer: NodeId, limits: &Limits) -> Duration {
+    pub(crate) fn replica_timeout(&self, peer: NodeId, limits: &Limits) -> Duration {
         self.latency
             .get(&peer)
             .map_or(INITIAL_LATENCY * 2, |l| {
@@ -151,7 +151,7 @@ impl Peers {
     }
 }
 
-fn within(usual: u64, limits: &Limits) -> u64 {
+fn clamp_tail_latency(usual: u64, limits: &Limits) -> u64 {
     usual.clamp(nanos(limits.hedge_min), nanos(limits.replica_limit_max))
 }
 
@@ -196,13 +196,13 @@ mod tests {
         let ms = Duration::from_millis;
         let mut now = Instant::START;
         for _ in 0..50 {
-            peers.answered(slow, ms(400));
-            peers.answered(quick, ms(1));
+            peers.record_latency(slow, ms(400));
+            peers.record_latency(quick, ms(1));
         }
         peers.record_request(slow, now);
         assert_eq!(peers.due_for_probe(&[slow], now), None, "just asked");
         let mut probes = 0;
-        while ms(2) < peers.expected(slow) {
+        while ms(2) < peers.expected_latency(slow) {
             now = now + PROBE_INTERVAL;
             peers.record_request(quick, now);
             assert_eq!(peers.due_for_probe(&[quick, slow], now), Some(slow));
@@ -214,7 +214,10 @@ mod tests {
         assert!(probes < 12, "{probes}");
         peers.record_probe(slow, RpcId(99), now);
         peers.record_probe(slow, RpcId(100), now + PROBE_INTERVAL);
-        assert!(ms(10) < peers.expected(slow), "silence is an answer too");
+        assert!(
+            ms(10) < peers.expected_latency(slow),
+            "silence is an answer too"
+        );
     }
 
     #[test]
@@ -223,17 +226,17 @@ mod tests {
         let mut peers = Peers::default();
         let peer = NodeId::new(1);
         for _ in 0..50 {
-            peers.answered(peer, Duration::from_millis(1));
+            peers.record_latency(peer, Duration::from_millis(1));
         }
-        let quick = peers.limit(peer, &limits);
+        let quick = peers.replica_timeout(peer, &limits);
         for _ in 0..50 {
-            peers.answered(peer, Duration::from_millis(200));
+            peers.record_latency(peer, Duration::from_millis(200));
         }
-        let slow = peers.limit(peer, &limits);
+        let slow = peers.replica_timeout(peer, &limits);
         assert!(quick < slow);
         for _ in 0..100 {
-            peers.answered(peer, Duration::from_millis(1));
+            peers.record_latency(peer, Duration::from_millis(1));
         }
-        assert!(peers.limit(peer, &limits) < slow);
+        assert!(peers.replica_timeout(peer, &limits) < slow);
     }
 }

@@ -97,7 +97,7 @@ pub struct Compaction {
 
 impl HostStatus {
     /// Returns the free disk space in bytes, if it is too low to accept new values.
-    pub(crate) fn low_space(&self) -> Option<u64> {
+    pub(crate) fn free_bytes_if_low(&self) -> Option<u64> {
         self.disk_low.then_some(self.disk_free)
     }
 }

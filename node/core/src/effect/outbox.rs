@@ -161,24 +161,24 @@ impl Outbox {
     }
 
     /// Queues an internal event like [`emit`](Self::emit), but ahead of all other queued work.
-    pub(crate) fn emit_first(&mut self, event: InternalEvent) {
+    pub(crate) fn emit_urgent(&mut self, event: InternalEvent) {
         self.first.push_back(event);
     }
 
     /// Delays the result of a local write until this node may acknowledge it.
-    pub(crate) fn delay(&mut self, op: OpHandle, done: Done) {
+    pub(crate) fn delay_ack(&mut self, op: OpHandle, done: Done) {
         self.unacknowledged.push((op, done));
     }
 
     /// Passes the results of the delayed local writes to their operations.
-    pub(crate) fn acknowledge(&mut self) {
+    pub(crate) fn release_delayed_acks(&mut self) {
         for (op, done) in std::mem::take(&mut self.unacknowledged) {
             self.notify(op, Notice::Local(done));
         }
     }
 
     /// Fails the delayed local writes, because a quarantine removes their records.
-    pub(crate) fn refuse_unacknowledged(&mut self, limit: Limit) {
+    pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.unacknowledged) {
             let refused = Done::Refused(Refusal::Limit(limit));
             self.notify(op, Notice::Local(refused));
@@ -186,16 +186,16 @@ impl Outbox {
     }
 
     /// The counter from which store commands get their tickets, the ids that their completions repeat.
-    pub(crate) const fn tickets(&mut self) -> &mut u64 {
+    pub(crate) const fn ticket_counter(&mut self) -> &mut u64 {
         &mut self.tickets
     }
 
     /// Returns the ticket (id) that the next store command will get, without allocating it.
-    pub(crate) const fn next_ticket(&self) -> Ticket {
+    pub(crate) const fn peek_ticket(&self) -> Ticket {
         Ticket(self.tickets + 1)
     }
 
-    pub(crate) const fn ticket(&mut self) -> Ticket {
+    pub(crate) const fn new_ticket(&mut self) -> Ticket {
         self.tickets += 1;
         Ticket(self.tickets)
     }
@@ -210,7 +210,7 @@ impl Outbox {
 
     /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
     pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Continuation) {
-        let ticket = self.ticket();
+        let ticket = self.new_ticket();
         self.push(Output::Store(Command::Write { ticket, writes }));
         self.writes.insert(ticket, then);
     }
@@ -243,7 +243,7 @@ impl Outbox {
     }
 
     /// The newest configuration that is on its way to the disk.
-    pub(crate) fn adopting(&self) -> Option<&Arc<ClusterConfig>> {
+    pub(crate) fn config_being_stored(&self) -> Option<&Arc<ClusterConfig>> {
         let configs = self.writes.values().filter_map(|then| {
             if let Continuation::Adopt(config) = then {
                 Some(config)

@@ -44,37 +44,40 @@ pub(crate) struct Expiry {
 impl Expiry {
     /// Queues the scanned records whose values have expired. Each record comes with its earliest
     /// expiry time.
-    pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(RecordKey, u64)>) {
-        let past_ms = cx.past_ms();
+    pub(crate) fn queue_expired(&mut self, cx: &Cx<'_>, mortal: Vec<(RecordKey, u64)>) {
+        let past_ms = cx.time_lower_bound_ms();
         for (record_key, at_ms) in mortal {
             if past_ms.is_some_and(|past_ms| at_ms <= past_ms) {
                 self.due.push_back(record_key);
             } else {
-                self.expect(at_ms);
+                self.track_expiry_time(at_ms);
             }
         }
     }
 
     /// Records the earliest expiry time of a record that was just stored.
-    pub(crate) fn stored(&mut self, held: &Held) {
+    pub(crate) fn track_stored_record(&mut self, held: &Held) {
         if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
-            self.expect(at_ms);
+            self.track_expiry_time(at_ms);
         }
     }
 
-    fn expect(&mut self, at_ms: u64) {
+    fn track_expiry_time(&mut self, at_ms: u64) {
         self.next_ms = Some(self.next_ms.map_or(at_ms, |next_ms| next_ms.min(at_ms)));
     }
 
     /// Returns true if a value has expired since the last call, so that a new scan is needed to
     /// find it.
-    pub(crate) fn take_expired(&mut self, cx: &Cx<'_>) -> bool {
-        let is_over = |at_ms: &mut u64| cx.past_ms().is_some_and(|past_ms| *at_ms <= past_ms);
+    pub(crate) fn take_scan_due(&mut self, cx: &Cx<'_>) -> bool {
+        let is_over = |at_ms: &mut u64| {
+            cx.time_lower_bound_ms()
+                .is_some_and(|past_ms| *at_ms <= past_ms)
+        };
         self.next_ms.take_if(is_over).is_some()
     }
 
     /// Removes the expired values of a few records, if it is time.
-    pub(crate) fn step(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn remove_expired_batch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.due.is_empty()
             || self
@@ -83,10 +86,10 @@ impl Expiry {
         {
             return;
         }
-        let Some(before_ms) = cx.past_ms() else {
+        let Some(before_ms) = cx.time_lower_bound_ms() else {
             return self.due.clear();
         };
-        self.paused_until = Some(now + STEP + cx.governor.pause_for(Work::Expiry, STEP));
+        self.paused_until = Some(now + STEP + cx.governor.pause_after_step(Work::Expiry, STEP));
         let few = STEP_MAX.min(cx.limits.replica_keys_max / 4).max(1);
         for _ in 0..few {
             let Some(record_key) = self.due.pop_front() else {

@@ -56,14 +56,14 @@ pub(crate) fn recipients(
         return Some(Vec::new());
     }
     if let Some(owner) = hint_for {
-        let others = cluster.others(key);
+        let others = cluster.second_ring_owners(key);
         let stays =
             cluster.owners(key).contains(&owner) && (others.is_empty() || others.contains(&owner));
         if stays {
             return Some(vec![owner]);
         }
     }
-    let mut owners = cluster.holders(key);
+    let mut owners = cluster.owners_in_both_rings(key);
     owners.retain(|node| !cluster.config.dead.contains(node));
     (!owners.is_empty()).then_some(owners)
 }
@@ -92,14 +92,14 @@ enum HandoffStep {
 
 impl HandoffOp {
     /// Starts the handoff of the hint that this node keeps for `owner`.
-    pub(crate) fn hint(cx: &mut Cx<'_>, key: RecordKey, owner: NodeId) -> OpHandle {
+    pub(crate) fn start_for_hint(cx: &mut Cx<'_>, key: RecordKey, owner: NodeId) -> OpHandle {
         let op = Self::new(cx, Location::hint(key, owner), HINT_TIMEOUT);
         cx.submit(op.handle, op.location.clone(), Job::Read);
         op.spawn(cx)
     }
 
     /// Starts the handoff of a record that this node no longer owns, as a scan has read it.
-    pub(crate) fn unowned(cx: &mut Cx<'_>, handoff: &Handoff) -> OpHandle {
+    pub(crate) fn start_for_unowned(cx: &mut Cx<'_>, handoff: &Handoff) -> OpHandle {
         let mut op = Self::new(cx, Location::own(handoff.key.clone()), RECORD_TIMEOUT);
         op.record = handoff.record.clone();
         let flow = match format::decode(&handoff.key, &handoff.record) {
@@ -187,7 +187,7 @@ impl HandoffOp {
     }
 
     /// Handles the end of the local read or deletion.
-    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_job_done(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         match (&self.step, done) {
             (HandoffStep::Reading, Done::Read(Held::Present(stored))) => {
                 self.record = stored.bytes.clone();
@@ -213,7 +213,10 @@ impl HandoffOp {
             self.receipts.resend_if_due(cx);
         } else if let Some(node) = self.receipts.pending().next() {
             return self.end(cx, HandoffOutcome::TimedOut(node));
-        } else if cx.replica.withdraw(self.location.clone(), self.handle) {
+        } else if cx
+            .replica
+            .cancel_queued_jobs(self.location.clone(), self.handle)
+        {
             // The job still waited for the disk. This node might own the key again before it ran.
             return self.end(cx, HandoffOutcome::Interrupted);
         } else {
@@ -228,7 +231,7 @@ impl HandoffOp {
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
-            .is_refused(slot_of(self.location.key.token))
+            .is_slot_refused(slot_of(self.location.key.token))
     }
 
     fn delete(&mut self, cx: &mut Cx<'_>, outcome: HandoffOutcome) -> Flow {
@@ -236,7 +239,7 @@ impl HandoffOp {
     }
 
     fn quarantine(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let job = cx.quarantine(self.record.clone());
+        let job = cx.quarantine_job(self.record.clone());
         self.remove_copy(cx, job, HandoffOutcome::Discarded)
     }
 
@@ -258,7 +261,7 @@ impl Operation for HandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_receipt(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::Local(done)) => self.on_job_done(cx, done),
             Input::Timeout => self.on_timeout(cx),
             // The new ring may name other recipients. A deletion goes on: the old ones have the record.
             Input::Replan if matches!(self.step, HandoffStep::Sending(_)) => {

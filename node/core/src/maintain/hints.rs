@@ -71,7 +71,7 @@ impl Destination {
         Self {
             after: None,
             window: Window::new(),
-            backoff: Resend::new(BACK_OFF_MIN).at_most(BACK_OFF_MAX),
+            backoff: Resend::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
             trouble: String::new(),
             delivered: 0,
             since: now,
@@ -114,7 +114,7 @@ struct Quota {
 }
 
 impl Quota {
-    fn among(destinations: usize, batch: usize) -> Self {
+    fn per_destination(destinations: usize, batch: usize) -> Self {
         let destinations = destinations.max(1);
         Self {
             keys: (batch / destinations).max(1),
@@ -139,7 +139,7 @@ impl Hints {
 
     /// Resets the delivery state after all hints were set aside as outdated (quarantined). Peers'
     /// requests in progress are kept.
-    pub(crate) fn forget_all(&mut self, now: Instant) {
+    pub(crate) fn reset_deliveries(&mut self, now: Instant) {
         *self = Self {
             inquiries: std::mem::take(&mut self.inquiries),
             ..Self::new(now)
@@ -175,7 +175,7 @@ impl Hints {
             return;
         }
         let batch = cx.governor.step_size(BATCH_MAX, BATCH_MIN);
-        let quota = Quota::among(kept.len(), batch);
+        let quota = Quota::per_destination(kept.len(), batch);
         for owner in kept {
             let destination = self
                 .destinations
@@ -183,8 +183,9 @@ impl Hints {
                 .or_insert_with(|| Destination::new(now));
             destination.update_rate(now);
             if destination.backoff.is_due(now) {
-                for key in destination.choose(cx, owner, quota) {
-                    self.batch.insert(HandoffOp::hint(cx, key, owner), owner);
+                for key in destination.choose_next_hints(cx, owner, quota) {
+                    self.batch
+                        .insert(HandoffOp::start_for_hint(cx, key, owner), owner);
                 }
             }
         }
@@ -193,12 +194,12 @@ impl Hints {
     }
 
     /// Schedules a check for deliveries, because a hint was stored or deleted.
-    pub(crate) fn changed(&mut self, now: Instant) {
+    pub(crate) fn on_hints_changed(&mut self, now: Instant) {
         self.next_tick = self.next_tick.min(now + TICK);
     }
 
     /// Handles the end of a handoff, if it was a hint's. Once the whole batch has ended, schedules the next.
-    pub(crate) fn handoff_ended(
+    pub(crate) fn on_handoff_ended(
         &mut self,
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -212,7 +213,7 @@ impl Hints {
             .destinations
             .entry(owner)
             .or_insert_with(|| Destination::new(now));
-        destination.window.observe(outcome);
+        destination.window.record_outcome(outcome);
         match outcome {
             HandoffOutcome::Delivered => {
                 cx.out.event(Event::HintDelivered { owner });
@@ -235,14 +236,14 @@ impl Hints {
             let round_trip = cx.cluster.gossip.round_trip(owner);
             let pause = cx
                 .governor
-                .pause(now.since(self.begun).saturating_sub(round_trip));
+                .untracked_pause(now.since(self.begun).saturating_sub(round_trip));
             let least = if self.delivered { Duration::ZERO } else { TICK };
             self.next_tick = now + pause.max(least);
         }
     }
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
-    pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         if let Some(destination) = self.destinations.get_mut(&peer) {
             destination.backoff.reset();
             destination
@@ -256,7 +257,7 @@ impl Hints {
         if self.is_scanning {
             return;
         }
-        let ticket = cx.out.ticket();
+        let ticket = cx.out.new_ticket();
         self.is_scanning = true;
         let command = Command::Scan {
             ticket,
@@ -267,7 +268,7 @@ impl Hints {
     }
 
     /// Handles a page of the startup scan that indexes the stored hints, and requests the next page.
-    pub(crate) fn scanned(&mut self, cx: &mut Cx<'_>, items: ScanResult<'_>, more: bool) {
+    pub(crate) fn on_page_scanned(&mut self, cx: &mut Cx<'_>, items: ScanResult<'_>, more: bool) {
         self.is_scanning = false;
         let Ok(items) = items else {
             // The store may be able to read the page later: the next tick tries again.
@@ -283,13 +284,17 @@ impl Hints {
     }
 
     /// For each replica, the number of hints and the progress of their delivery.
-    pub(crate) fn kept(&self, cluster: &Cluster, replica: &Replica) -> Vec<(NodeId, HintTotals)> {
-        let sums = replica.hints().sums();
-        sums.map(|sum| (sum.owner, self.row(cluster, sum)))
+    pub(crate) fn totals_by_owner(
+        &self,
+        cluster: &Cluster,
+        replica: &Replica,
+    ) -> Vec<(NodeId, HintTotals)> {
+        let sums = replica.hints().totals_by_owner();
+        sums.map(|sum| (sum.owner, self.owner_totals(cluster, sum)))
             .collect()
     }
 
-    fn row(&self, cluster: &Cluster, sum: HintSum) -> HintTotals {
+    fn owner_totals(&self, cluster: &Cluster, sum: HintSum) -> HintTotals {
         let destination = self.destinations.get(&sum.owner);
         let known = sum.oldest_ms.filter(|since| *since != 0);
         let down = cluster.config.member(sum.owner).is_some() && !cluster.reaches(sum.owner);
@@ -310,13 +315,18 @@ impl Hints {
 
 impl Destination {
     /// Returns the keys of the next hints for `owner` whose recipients are all up.
-    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut quota: Quota) -> Vec<RecordKey> {
-        quota.keys = quota.keys.min(self.window.next_batch());
+    fn choose_next_hints(
+        &mut self,
+        cx: &Cx<'_>,
+        owner: NodeId,
+        mut quota: Quota,
+    ) -> Vec<RecordKey> {
+        quota.keys = quota.keys.min(self.window.next_batch_size());
         let mut chosen = Vec::new();
         let index = cx.replica.hints();
         let mut last = self.after.take();
         let mut blocked = None;
-        for record_key in index.after(owner, last.clone().as_ref()) {
+        for record_key in index.keys_after(owner, last.clone().as_ref()) {
             if quota.examined == 0 || quota.keys == 0 {
                 self.after = last;
                 return chosen;
@@ -347,7 +357,7 @@ impl Destination {
         if self.backoff.is_due(now) {
             let pause = self.backoff.pause();
             self.backoff.set_due(now + pause + cx.jitter(pause));
-            self.backoff.double();
+            self.backoff.double_pause();
         }
     }
 }

@@ -57,14 +57,14 @@ pub(crate) fn recover(
         .is_some()
     {
         if let Some(op) = RecoveryOp::start(cx, handle, record_key.clone()) {
-            operations.run(handle, op);
+            operations.register(handle, op);
         }
         return;
     }
     let deadline = cx.now.mono + TIMEOUT;
 
-    if let Some(op) = ReadOp::recovery(cx, handle, record_key.clone(), deadline) {
-        operations.run(handle, op);
+    if let Some(op) = ReadOp::start_recovery(cx, handle, record_key.clone(), deadline) {
+        operations.register(handle, op);
     }
 }
 

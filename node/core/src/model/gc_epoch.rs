@@ -56,7 +56,7 @@ impl GcEpoch {
 
     /// Returns the ring epoch of the last collection. It tells a node that has left the ring whether its
     /// records may still be merged.
-    pub(crate) const fn collected_in(self) -> RingEpoch {
+    pub(crate) const fn last_gc_ring_epoch(self) -> RingEpoch {
         if self.0 & COLLECTED == 0 {
             RingEpoch::new(self.0 & (COLLECTED - 1))
         } else {
@@ -71,7 +71,7 @@ impl GcEpoch {
 
     /// Returns the GC epoch that follows the suspension of a member in `ring`.
     pub(crate) const fn after_suspension(self, ring: RingEpoch) -> Self {
-        Self(Self::first_in(ring).0 | self.collected_in().get())
+        Self(Self::first_in(ring).0 | self.last_gc_ring_epoch().get())
     }
 }
 

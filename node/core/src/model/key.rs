@@ -82,17 +82,17 @@ impl RecordKey {
     /// is one range.
     #[must_use]
     pub fn store_key(&self) -> Bytes {
-        self.store_key_after(&[])
+        self.prefixed_store_key(&[])
     }
 
     /// Returns the key in the `Hints` table of this record's hint for `owner`. All hints for one owner
     /// are adjacent, ordered by token.
     #[must_use]
     pub fn hint_store_key(&self, owner: NodeId) -> Bytes {
-        self.store_key_after(&owner.get().to_be_bytes())
+        self.prefixed_store_key(&owner.get().to_be_bytes())
     }
 
-    fn store_key_after(&self, prefix: &[u8]) -> Bytes {
+    fn prefixed_store_key(&self, prefix: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(prefix.len() + 16 + self.key.len());
         out.put_slice(prefix);
         out.put_u64(self.token);
@@ -127,13 +127,13 @@ impl RecordKey {
 
     /// Returns a copy that keeps no larger buffer in memory, such as a page of a scan.
     #[must_use]
-    pub(crate) fn detached(&self) -> Self {
+    pub(crate) fn deep_copy(&self) -> Self {
         Self::new(self.token, self.bucket, Bytes::copy_from_slice(&self.key))
     }
 
     /// Passes the bucket id and key to `feed`, to bind a checksum or hash to this record. The token is
     /// left out, because it follows from the other parts.
-    pub(crate) fn bind(&self, mut feed: impl FnMut(&[u8])) {
+    pub(crate) fn feed_to_hasher(&self, mut feed: impl FnMut(&[u8])) {
         let mut head = [0; 16];
         head[..8].copy_from_slice(&self.bucket.0.to_le_bytes());
         head[8..].copy_from_slice(&(self.key.len() as u64).to_le_bytes());

@@ -157,16 +157,21 @@ impl Threshold {
     /// Returns the threshold of a read. The bucket supplies the numbers that the request leaves out.
     #[must_use]
     pub fn read(bucket: &BucketInfo, r: Option<u8>, pr: Option<u8>) -> Self {
-        Self::asked(bucket, true, r, pr)
+        Self::from_request(bucket, true, r, pr)
     }
 
     /// Returns the threshold of a write. The bucket supplies the numbers that the request leaves out.
     #[must_use]
     pub fn write(bucket: &BucketInfo, w: Option<u8>, pw: Option<u8>) -> Self {
-        Self::asked(bucket, false, w, pw)
+        Self::from_request(bucket, false, w, pw)
     }
 
-    fn asked(bucket: &BucketInfo, is_read: bool, total: Option<u8>, primaries: Option<u8>) -> Self {
+    fn from_request(
+        bucket: &BucketInfo,
+        is_read: bool,
+        total: Option<u8>,
+        primaries: Option<u8>,
+    ) -> Self {
         let settings = QuorumSettings::of(bucket);
         let own = Self::Count {
             total: total.unwrap_or(0),
@@ -264,7 +269,7 @@ impl Threshold {
     }
 
     /// Returns the plain numbers for a group of so many `replicas`.
-    fn among(self, replicas: u8) -> Self {
+    fn for_replica_count(self, replicas: u8) -> Self {
         match self {
             Self::Count {
                 inherited: Some(inherited),
@@ -279,12 +284,12 @@ impl Threshold {
     }
 
     fn is_majority_of(self, owners: usize) -> bool {
-        2 * self.total(owners) > owners
+        2 * self.votes_needed(owners) > owners
     }
 
     /// Returns the number of votes needed from a key with `owners` owners. A key without owners has
     /// no quorum.
-    fn total(self, owners: usize) -> usize {
+    fn votes_needed(self, owners: usize) -> usize {
         let wanted = match self {
             Self::Count {
                 total, primaries, ..
@@ -297,11 +302,11 @@ impl Threshold {
     }
 
     /// Returns how many votes must come from the key's owners themselves, not from fallbacks (PR or PW).
-    fn primaries(self, owners: usize) -> usize {
+    fn primary_votes_needed(self, owners: usize) -> usize {
         match self {
             Self::Count { primaries, .. } => owners.min(primaries.into()),
             Self::Overlapping { .. } => 0,
-            Self::Majority | Self::Half | Self::All => self.total(owners),
+            Self::Majority | Self::Half | Self::All => self.votes_needed(owners),
         }
     }
 }
@@ -514,7 +519,9 @@ impl Quorum {
     /// serves reads.
     #[must_use]
     pub fn needed(&self) -> usize {
-        self.in_ring(false, |threshold, owners| threshold.total(owners.len()))
+        self.sum_over_sites(false, |threshold, owners| {
+            threshold.votes_needed(owners.len())
+        })
     }
 
     /// True if the quorum needs a majority of the owners in each of its sites and rings.
@@ -531,7 +538,7 @@ impl Quorum {
         let replicas = self.groups[0].replicas;
         self.threshold
             .without_primaries()
-            .among(replicas)
+            .for_replica_count(replicas)
             .is_majority_of(replicas.into())
     }
 
@@ -574,10 +581,10 @@ impl Quorum {
         usable_fallbacks: impl Fn(&[NodeId]) -> SloppyFallbacks<'s>,
     ) -> Option<Shortfall<'_>> {
         self.groups().find_map(|(threshold, owners)| {
-            let primaries = count(owners, &agreed);
+            let primaries = count_votes(owners, &agreed);
             let replaced = match usable_fallbacks(owners) {
                 SloppyFallbacks::For(covered) => {
-                    count(owners, |node| !agreed(node) && covered.contains(&node))
+                    count_votes(owners, |node| !agreed(node) && covered.contains(&node))
                 }
                 SloppyFallbacks::Spare(fallbacks) => fallbacks.len().min(owners.len() - primaries),
             };
@@ -589,8 +596,12 @@ impl Quorum {
                 })
             };
             let total = primaries + replaced;
-            short_of(threshold.primaries(owners.len()), primaries, true)
-                .or_else(|| short_of(threshold.total(owners.len()), total, false))
+            short_of(
+                threshold.primary_votes_needed(owners.len()),
+                primaries,
+                true,
+            )
+            .or_else(|| short_of(threshold.votes_needed(owners.len()), total, false))
         })
     }
 
@@ -604,10 +615,11 @@ impl Quorum {
     #[must_use]
     pub fn lacking(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let lacks = |threshold: Threshold, group: &[NodeId]| {
-            let needed = threshold.total(group.len());
-            needed.saturating_sub(count(group, &agreed))
+            let needed = threshold.votes_needed(group.len());
+            needed.saturating_sub(count_votes(group, &agreed))
         };
-        self.in_ring(false, lacks).max(self.in_ring(true, lacks))
+        self.sum_over_sites(false, lacks)
+            .max(self.sum_over_sites(true, lacks))
     }
 
     /// Returns how many votes fallbacks must supply if only the `usable` owners vote. A fallback
@@ -615,10 +627,14 @@ impl Quorum {
     #[must_use]
     pub fn room_for_stand_ins(&self, usable: impl Fn(NodeId) -> bool) -> usize {
         let room = |threshold: Threshold, group: &[NodeId]| {
-            let of_owners = count(group, &usable).max(threshold.primaries(group.len()));
-            threshold.total(group.len()).saturating_sub(of_owners)
+            let of_owners =
+                count_votes(group, &usable).max(threshold.primary_votes_needed(group.len()));
+            threshold
+                .votes_needed(group.len())
+                .saturating_sub(of_owners)
         };
-        self.in_ring(false, room).max(self.in_ring(true, room))
+        self.sum_over_sites(false, room)
+            .max(self.sum_over_sites(true, room))
     }
 
     /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
@@ -626,7 +642,7 @@ impl Quorum {
     #[must_use]
     pub fn primaries(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let incomplete = self.groups().filter_map(|(_, group)| {
-            Some(count(group, &agreed)).filter(|agreed| *agreed < group.len())
+            Some(count_votes(group, &agreed)).filter(|agreed| *agreed < group.len())
         });
         let largest = self.groups().map(|(_, group)| group.len()).max();
         incomplete.min().or(largest).unwrap_or(0)
@@ -651,14 +667,18 @@ impl Quorum {
                 (self.threshold, &self.owners)
             };
             (
-                threshold.among(group.replicas),
+                threshold.for_replica_count(group.replicas),
                 &nodes[group.nodes.0.into()..group.nodes.1.into()],
             )
         })
     }
 
     /// Adds up a number over the sites of one ring.
-    fn in_ring(&self, is_second: bool, number: impl Fn(Threshold, &[NodeId]) -> usize) -> usize {
+    fn sum_over_sites(
+        &self,
+        is_second: bool,
+        number: impl Fn(Threshold, &[NodeId]) -> usize,
+    ) -> usize {
         let groups = self.groups.iter().zip(self.groups());
         let of_ring = groups.filter(|(group, _)| group.is_second == is_second);
         of_ring
@@ -667,179 +687,9 @@ impl Quorum {
     }
 }
 
-fn count(group: &[NodeId], agreed: impl Fn(NodeId) -> bool) -> usize {
+fn count_votes(group: &[NodeId], agreed: impl Fn(NodeId) -> bool) -> usize {
     group.iter().filter(|node| agreed(**node)).count()
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// Returns a membership test for `set`, in which bit i stands for node i.
-    fn has(set: u8) -> impl Fn(NodeId) -> bool {
-        move |node| set >> node.get() & 1 == 1
-    }
-
-    fn nodes(set: u8) -> Nodes {
-        let all = (0..8).map(NodeId::new);
-        all.filter(|node| has(set)(*node)).collect()
-    }
-
-    fn quorum(threshold: Threshold, owners: u8, second: u8) -> Quorum {
-        let [first, second] = [owners, second].map(|set| Quorum::all_of(nodes(set)));
-        first.joint(second).with(threshold)
-    }
-
-    fn any_quorum() -> impl Strategy<Value = Quorum> {
-        let threshold = prop_oneof![
-            (1..=8_u8, 0..=8_u8).prop_map(|(total, primaries)| Threshold::count(total, primaries)),
-            Just(Threshold::Majority),
-            Just(Threshold::Half),
-            Just(Threshold::All),
-        ];
-        let second = prop_oneof![Just(0), any::<u8>()];
-        (threshold, 1..=u8::MAX, second).prop_map(|(t, owners, second)| quorum(t, owners, second))
-    }
-
-    /// True if no set of nodes meets `a` while the remaining nodes meet `b`.
-    fn overlap(a: &Quorum, b: &Quorum) -> bool {
-        !(0..=u8::MAX).any(|set| a.is_met(has(set)) && b.is_met(has(!set)))
-    }
-
-    #[test]
-    fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
-        let nodes: Nodes = (0..8).map(NodeId::new).collect();
-        let bucket = BucketInfo {
-            n: 3,
-            w: 2,
-            ..BucketInfo::default()
-        };
-        for (asked, needed) in [(None, 3), (Some(2), 2)] {
-            let threshold = Threshold::write(&bucket, asked, None);
-            let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
-            let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
-            assert_eq!(joint.lacking(|node| node.get() < 3), needed);
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn reads_overlap_writes_in_every_site_during_and_after_a_change_of_n(
-            n in 1..=7_u8, new_n in 1..=7_u8, picks in any::<[u8; 4]>(),
-        ) {
-            let [r, w, pr, pw] = picks.map(|pick| 1 + pick % n);
-            let old = BucketInfo { n, r, w, pr, pw, ..BucketInfo::default() };
-            let mut new = old.clone();
-            QuorumSettings::of(&old).scaled(new_n).apply_to(&mut new);
-            prop_assert!(r + w <= n || new.r + new.w > new_n);
-            prop_assert!([new.r, new.w, new.pr, new.pw].iter().all(|quorum| *quorum <= new_n));
-            for (replicas, writer) in (1..=new_n).flat_map(|count| [(count, &old), (count, &new)]) {
-                let owners = usize::from(replicas);
-                let read = Threshold::of_reads(&new).among(replicas);
-                let write = Threshold::of_writes(writer).among(replicas);
-                let overlaps = read.total(owners) + write.total(owners) > owners;
-                prop_assert!(r.max(pr) + w.max(pw) <= n || overlaps);
-                prop_assert!(pr + pw <= n || read.primaries(owners) + write.primaries(owners) > owners);
-            }
-        }
-
-        #[test]
-        fn a_joint_write_overlaps_the_reads_of_both_rings(
-            old in 1..=u8::MAX, new in 1..=u8::MAX, spare in 0..3_u8, pick in any::<u8>(),
-        ) {
-            // `old` and `new` are bit sets of owners. The replication factor n may exceed the size of either.
-            let n = u8::try_from(old.count_ones().max(new.count_ones())).unwrap() + spare;
-            let w = 1 + pick % n;
-            let write = Threshold::count(w, 0);
-            for (write, read) in [
-                (write, Threshold::count(n + 1 - w, 0)),
-                (write, write.overlapping().among(n)),
-                (Threshold::Majority, write.overlapping().among(n)),
-                (Threshold::Majority, Threshold::Majority),
-                (Threshold::Half, Threshold::Majority),
-            ] {
-                for ring in [old, new] {
-                    prop_assert!(overlap(&quorum(write, old, new), &quorum(read, ring, 0)));
-                }
-            }
-        }
-
-        #[test]
-        fn exactly_the_majorities_overlap_each_other(quorum in any_quorum()) {
-            let quorum = quorum.first_ring();
-            prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
-        }
-
-        #[test]
-        fn more_votes_never_undo_a_quorum(quorum in any_quorum(), sets in any::<[u8; 4]>()) {
-            let [agreed, more, covered, more_covered] = sets;
-            let few = nodes(covered);
-            let many = nodes(covered | more_covered);
-            for (few, many) in [
-                (SloppyFallbacks::For(&few), SloppyFallbacks::For(&many)),
-                (SloppyFallbacks::Spare(&few), SloppyFallbacks::Spare(&many)),
-            ] {
-                let was_met = quorum.is_met_with(has(agreed), few);
-                prop_assert!(!was_met || quorum.is_met_with(has(agreed | more), many));
-            }
-            prop_assert!(quorum.is_met(has(u8::MAX)) && !quorum.is_met(has(0)));
-        }
-
-        #[test]
-        fn all_answers_agree_with_each_other(quorum in any_quorum(), agreed in any::<u8>()) {
-            let is_met = quorum.is_met(has(agreed));
-            prop_assert_eq!(quorum.lacking(has(agreed)) == 0, is_met);
-            prop_assert_eq!(quorum.can_be_met(has(!agreed)), is_met);
-            prop_assert!(quorum.room_for_stand_ins(has(agreed)) <= quorum.lacking(has(agreed)));
-            let chosen = quorum.first_enough(nodes(agreed));
-            prop_assert_eq!(quorum.is_met(|node| chosen.contains(&node)), is_met);
-            let all = quorum.with(Threshold::All).is_met(has(agreed));
-            prop_assert_eq!(quorum.missing(has(agreed)).next().is_none(), all);
-        }
-
-        #[test]
-        fn non_owners_do_not_count_and_no_owner_counts_twice(
-            quorum in any_quorum(), agreed in any::<u8>(),
-        ) {
-            let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));
-            let twice = quorum.is_met_with(has(agreed), SloppyFallbacks::For(&nodes(agreed)));
-            prop_assert_eq!(twice, of_voters);
-        }
-    }
-
-    #[test]
-    fn fallbacks_count_towards_w_but_not_towards_pw() {
-        let two = nodes(0b110);
-        for usable_fallbacks in [SloppyFallbacks::For(&two), SloppyFallbacks::Spare(&two)] {
-            let short = |threshold| {
-                let quorum = quorum(threshold, 0b111, 0);
-                let shortfall = quorum.shortfall(has(0b001), usable_fallbacks);
-                shortfall.map(|short| (short.needed, short.of_primaries))
-            };
-            assert_eq!(short(Threshold::count(3, 1)), None);
-            assert_eq!(short(Threshold::count(3, 2)), Some((2, true)));
-            assert_eq!(short(Threshold::Majority), Some((2, true)));
-        }
-    }
-
-    #[test]
-    fn each_ring_is_counted_by_its_own_size() {
-        let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
-        let shortfall = growing
-            .shortfall(has(0b001), SloppyFallbacks::NONE)
-            .unwrap();
-        assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
-        assert!(growing.is_met(has(0b011)) && !growing.is_met(has(0b110)));
-        assert_eq!(growing.primaries(has(0b011)), 2);
-        assert_eq!(growing.voters().count(), 3);
-    }
-
-    #[test]
-    fn a_key_without_owners_has_no_quorum() {
-        for threshold in [Threshold::count(2, 0), Threshold::Half, Threshold::All] {
-            assert!(!quorum(threshold, 0, 0).is_met(has(u8::MAX)));
-        }
-    }
-}
+mod tests;

@@ -12,7 +12,7 @@ use crate::{
         notice::Notice,
         outbox::{Continuation, Purpose},
     },
-    maintain::lifecycle::gc_epochs::{gc_epoch_stored, restore_away},
+    maintain::lifecycle::gc_epochs::{apply_stored_gc_epoch, restore_away_mark},
     message::Class,
     node::parts::Parts,
     runtime::context::Shared,
@@ -27,21 +27,24 @@ impl Parts {
     pub(super) fn handle_completion(&mut self, shared: &mut Shared, completion: Completion) {
         match completion {
             Completion::Read { ticket, value } => {
-                if shared.clock.read(ticket, &value, shared.cluster.now) {
-                    shared.cx().lease_stamps();
+                if shared
+                    .clock
+                    .on_bound_read(ticket, &value, shared.cluster.now)
+                {
+                    shared.cx().renew_stamp_lease();
                 } else {
                     shared
                         .replica
-                        .handle_read(shared.out.tickets(), ticket, value);
+                        .handle_read(shared.out.ticket_counter(), ticket, value);
                 }
             }
             Completion::Written { ticket, durable } => match shared.out.take_continuation(ticket) {
-                Some(then) => self.state_written(shared, ticket, then),
+                Some(then) => self.run_continuation(shared, ticket, then),
                 None => shared
                     .replica
-                    .handle_written(shared.out.tickets(), ticket, durable),
+                    .handle_written(shared.out.ticket_counter(), ticket, durable),
             },
-            Completion::Full { ticket } => self.write_refused(shared, ticket),
+            Completion::Full { ticket } => self.on_write_refused(shared, ticket),
             Completion::Scanned {
                 ticket,
                 items,
@@ -55,52 +58,57 @@ impl Parts {
     }
 
     /// Runs the action that has waited for a write of the node's own state to become durable.
-    fn state_written(&mut self, shared: &mut Shared, ticket: Ticket, then: Continuation) {
+    fn run_continuation(&mut self, shared: &mut Shared, ticket: Ticket, then: Continuation) {
         let cx = &mut shared.cx();
         match then {
             Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
-            Continuation::Adopt(config) => self.adopt(shared, &config),
+            Continuation::Adopt(config) => self.adopt_config(shared, &config),
             Continuation::Staged(waiter) => {
-                self.rebalance.staged_stored(cx, waiter);
+                self.rebalance.on_staged_stored(cx, waiter);
                 shared
                     .cluster
-                    .record_staged(&mut shared.out, self.rebalance.staged());
+                    .record_staged_joins(&mut shared.out, self.rebalance.staged());
             }
             Continuation::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
                     let gossip = &mut shared.cluster.gossip;
                     gossip.rename(identity.uuid, identity.boot);
                 }
-                self.directory.identity_stored(&mut shared.cx(), identity);
+                self.directory
+                    .on_identity_stored(&mut shared.cx(), identity);
             }
             Continuation::IncarnationTable(version, to, answer) => {
-                self.directory.incarnations_stored(cx, version, to, *answer);
+                self.directory
+                    .on_incarnations_stored(cx, version, to, *answer);
             }
             Continuation::Raised(raise) => {
-                let first = gc_epoch_stored(cx, raise);
-                self.gc.raised(cx, self.rebalance.is_clean(), raise, first);
+                let first = apply_stored_gc_epoch(cx, raise);
+                self.gc
+                    .on_fence_stored(cx, self.rebalance.is_clean(), raise, first);
                 if first {
-                    self.refresh(shared, [raise.slot]);
+                    self.on_gc_epoch_raised(shared, [raise.slot]);
                 }
             }
             Continuation::AwayCleared(_) => self.rebalance.report_soon(cx.now.mono),
-            Continuation::Quarantine => self.directory.quarantine_written(cx),
-            Continuation::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
+            Continuation::Quarantine => self.directory.on_quarantine_written(cx),
+            Continuation::Discarded(to, id, count) => {
+                self.directory.on_quarantined_dropped(cx, to, id, count);
+            }
             Continuation::Stamps => {
-                shared.clock.written(ticket, true);
+                shared.clock.on_bound_written(ticket, true);
             }
             Continuation::Refilled(gap) => {
                 shared.cluster.gaps.retain(|open| *open != gap);
                 self.damage_totals.repaired += 1;
                 shared.out.event(Event::Refilled);
             }
-            Continuation::Derived => self.derived().written(cx, ticket),
+            Continuation::Derived => self.derived().on_batch_written(cx, ticket),
             Continuation::Nothing => {}
         }
     }
 
     /// Handles a write that a full disk has refused. Nothing of it was applied.
-    fn write_refused(&mut self, shared: &mut Shared, ticket: Ticket) {
+    fn on_write_refused(&mut self, shared: &mut Shared, ticket: Ticket) {
         shared.out.event(Event::Refused {
             limit: Limit::DiskFull,
         });
@@ -108,22 +116,24 @@ impl Parts {
         let cx = &mut shared.cx();
         match then {
             Some(Continuation::Identity(identity)) => {
-                self.directory.identity_not_stored(cx, identity);
+                self.directory.on_identity_disk_full(cx, identity);
             }
             Some(Continuation::Quarantine) => {
-                self.directory.quarantine_not_written(cx);
+                self.directory.on_quarantine_disk_full(cx);
             }
-            Some(Continuation::AwayCleared(left)) => restore_away(cx, left),
+            Some(Continuation::AwayCleared(left)) => restore_away_mark(cx, left),
             Some(Continuation::Stamps) => {
-                shared.clock.written(ticket, false);
+                shared.clock.on_bound_written(ticket, false);
             }
-            Some(Continuation::Derived) => self.derived().refused(cx, ticket),
+            Some(Continuation::Derived) => self.derived().on_batch_refused(cx, ticket),
             Some(_) => {}
             None => {
                 for _ in cx.replica.record_writes(ticket) {
-                    self.derived().finished(cx, None);
+                    self.derived().on_write_finished(cx, None);
                 }
-                shared.replica.handle_full(shared.out.tickets(), ticket);
+                shared
+                    .replica
+                    .on_disk_full(shared.out.ticket_counter(), ticket);
             }
         }
     }
@@ -141,30 +151,37 @@ impl Parts {
         match purpose {
             Some(Purpose::Hints) => {
                 shared.replica.index_hints(&page, more);
-                self.hints.scanned(&mut shared.cx(), &page, more);
+                self.hints.on_page_scanned(&mut shared.cx(), &page, more);
             }
             Some(Purpose::Trees) => {
                 let recovering = self.operations.recoveries().len();
-                self.sync
-                    .scanned(cx, &mut self.gc.candidates, recovering, ticket, &page, more);
+                self.sync.on_page_scanned(
+                    cx,
+                    &mut self.gc.candidates,
+                    recovering,
+                    ticket,
+                    &page,
+                    more,
+                );
             }
             Some(Purpose::Page) => {
                 let sources = PageSources {
                     indexes: &self.indexes,
                     logs: &self.logs,
                 };
-                self.pages.scanned(cx, sources, ticket, &page, more);
+                self.pages.on_scan_result(cx, sources, ticket, &page, more);
             }
-            Some(Purpose::Derived) => self.derived().scanned(cx, ticket, &page, more),
+            Some(Purpose::Derived) => self.derived().on_page_scanned(cx, ticket, &page, more),
             Some(Purpose::Comparison(handle)) => {
-                self.operations.notice(cx, handle, Notice::Page(page));
+                self.operations
+                    .deliver_notice(cx, handle, Notice::Page(page));
             }
             Some(Purpose::Cleanup) => {
                 self.rebalance
-                    .cleanup_scanned(cx, &mut self.operations, ticket, page, more);
+                    .on_cleanup_page(cx, &mut self.operations, ticket, page, more);
             }
-            Some(Purpose::Quarantine) => self.directory.quarantine_scanned(cx, ticket, page, more),
-            Some(Purpose::Salvage) => self.directory.salvage_scanned(cx, ticket, page, more),
+            Some(Purpose::Quarantine) => self.directory.on_quarantine_page(cx, ticket, page, more),
+            Some(Purpose::Salvage) => self.directory.on_salvage_page(cx, ticket, page, more),
             None => {}
         }
     }
@@ -177,7 +194,7 @@ impl Parts {
                 // Clear the cache: a lost record that is still cached would look stored, and never be
                 // refetched.
                 shared.replica.forget_cached();
-                shared.replica.restore_pieces(shared.out.tickets());
+                shared.replica.rewrite_pieces(shared.out.ticket_counter());
                 self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
                 self.damage_totals.found += 1;
             }

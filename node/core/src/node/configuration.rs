@@ -6,40 +6,40 @@ use std::sync::Arc;
 
 use quorate_ring::ClusterConfig;
 
-use crate::{node::parts::Parts, runtime::context::Shared, serve::peers::ask_again};
+use crate::{node::parts::Parts, runtime::context::Shared, serve::peers::resend_after_stale_epoch};
 
 impl Parts {
     /// Puts a cluster configuration into force, after it has been stored.
-    pub(super) fn adopt(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
+    pub(super) fn adopt_config(&mut self, shared: &mut Shared, config: &Arc<ClusterConfig>) {
         // Several configurations may be written at once. Never go back to an older one.
         if config.epoch <= shared.cluster.config.epoch {
             return;
         }
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
-        let before = shared.cluster.adopt(config);
+        let before = shared.cluster.adopt_config(config);
         let catalogue = &shared.cluster.catalogue;
         shared
             .replica
             .occupancy
-            .forget(|bucket| catalogue.is_dropped(bucket));
+            .forget_buckets(|bucket| catalogue.is_dropped(bucket));
         self.derived().configure(&shared.cx());
-        shared.cx().expect_clocks();
-        shared.cx().lease_stamps();
+        shared.cx().update_clock_members();
+        shared.cx().renew_stamp_lease();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
         // submitted.
-        self.rebalance.adopted(&mut shared.cx(), &before);
+        self.rebalance.on_config_adopted(&mut shared.cx(), &before);
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
         let raised = self
             .directory
             .apply_declared_loss(&mut shared.cx(), &before, config);
-        self.refresh(shared, raised);
+        self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
         let directory = &mut self.directory;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
-        directory.adopted(&mut shared.cx());
+        directory.on_config_adopted(&mut shared.cx());
         self.rebalance.plan_moves(&shared.cx(), operations, &before);
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared
@@ -47,17 +47,17 @@ impl Parts {
             .retain_departed_members(&mut shared.out, &before);
         shared
             .cluster
-            .record_staged(&mut shared.out, self.rebalance.staged());
+            .record_staged_joins(&mut shared.out, self.rebalance.staged());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
-        self.rebalance.decided(&mut shared.cx(), config);
+        self.rebalance.finish_proposal(&mut shared.cx(), config);
         self.rebalance
-            .buckets_decided(&mut shared.cx(), operations, directory, config);
+            .resolve_pending_changes(&mut shared.cx(), operations, directory, config);
         // Replan before repeating the refused requests, so that the repeats go to the new owners.
-        self.gc.replan(&mut shared.cx());
-        operations.replan(&mut shared.cx());
+        self.gc.on_ring_changed(&mut shared.cx());
+        operations.on_config_changed(&mut shared.cx());
         for (from, id) in self.rebalance.take_refused() {
-            ask_again(&mut shared.cx(), operations, from, id);
+            resend_after_stale_epoch(&mut shared.cx(), operations, from, id);
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
         // messages, or the node would acknowledge their records and then quarantine them too.
@@ -74,10 +74,14 @@ impl Parts {
 
     /// Handles a rise of the GC epoch in these slots of the key space. Records read earlier would be refused,
     /// so drops their read repairs and makes operations reread.
-    pub(super) fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
+    pub(super) fn on_gc_epoch_raised(
+        &mut self,
+        shared: &mut Shared,
+        slots: impl IntoIterator<Item = u8>,
+    ) {
         for slot in slots {
-            shared.repairs.forget(slot);
-            self.operations.refresh(&mut shared.cx(), slot);
+            shared.repairs.cancel_in_slot(slot);
+            self.operations.on_gc_epoch_raised(&mut shared.cx(), slot);
         }
     }
 }

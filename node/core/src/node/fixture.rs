@@ -739,7 +739,7 @@ impl Fixture {
     /// Whether the node counts its own copies towards quorums.
     pub(crate) fn may_acknowledge(&self) -> bool {
         let lifecycle = self.node.shared.replica.lifecycle();
-        self.node.shared.cluster.trusts_copies(lifecycle)
+        self.node.shared.cluster.may_count_for_quorum(lifecycle)
     }
 
     /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.

@@ -45,7 +45,11 @@ impl Parts {
             return self.receive(shared, relay.coordinator, relay.into_replicate());
         }
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
-        if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
+        if reads
+            && self
+                .rebalance
+                .admit_by_epoch(&mut shared.cx(), from, &message)
+        {
             self.route(shared, from, message);
         }
     }
@@ -59,8 +63,14 @@ impl Parts {
                     shared.cluster.set_draining(from, progress.draining);
                 }
                 let directory = &mut self.directory;
-                self.rebalance
-                    .message(&mut shared.cx(), operations, directory, from, id, message);
+                self.rebalance.on_message(
+                    &mut shared.cx(),
+                    operations,
+                    directory,
+                    from,
+                    id,
+                    message,
+                );
             }
             Message::Forward(request) => {
                 begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
@@ -71,26 +81,29 @@ impl Parts {
             | Message::Notify { id }
             | Message::StrongVoted { id, .. }
             | Message::Receipt { id, .. }
-            | Message::StatusReport { id, .. } => operations.reply(cx, from, id, message),
+            | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
             Message::Replicate {
                 id,
                 key,
                 record,
                 gc_epoch,
                 ..
-            } => peers::store(cx, from, id, &key, record, gc_epoch),
+            } => peers::merge_from_peer(cx, from, id, &key, record, gc_epoch),
             Message::Replicated { id, ref verdict } => {
                 // The answer may belong to a read repair. Those are tracked apart from
                 // `operations`, so check them first.
-                if !shared.repairs.answered(&mut shared.out, from, id, verdict) {
-                    operations.reply(&mut shared.cx(), from, id, message);
+                if !shared
+                    .repairs
+                    .on_verdict(&mut shared.out, from, id, verdict)
+                {
+                    operations.deliver_reply(&mut shared.cx(), from, id, message);
                 }
             }
-            Message::BaseMissing { id, key } => peers::base_missing(cx, from, id, &key),
-            Message::Fetch { id, request, .. } => peers::fetch(cx, from, id, &request),
+            Message::BaseMissing { id, key } => peers::on_missing_base(cx, from, id, &key),
+            Message::Fetch { id, request, .. } => peers::on_fetch(cx, from, id, &request),
             Message::Fetched { id, .. } => {
                 cx.peers.record_probe_reply(from, id, cx.now.mono);
-                operations.reply(cx, from, id, message);
+                operations.deliver_reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
                 let sources = PageSources {
@@ -102,25 +115,27 @@ impl Parts {
                     .serve(cx, sources, &mut self.watchers, caller, *request);
             }
             Message::StaleEntries { entries } => delete_stale_entries(cx, entries),
-            Message::Watch { id, request } => self.watchers.serve(cx, from, id, request),
+            Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
             Message::Status { id } => self.report_status(shared, from, id),
             // The server takes out Redis notes and load reports before. `receive` has opened a relay.
             Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
-            Message::Tree { id, body } => self.route_tree(cx, from, id, body),
+            Message::Tree { id, body } => self.route_merkle_message(cx, from, id, body),
             Message::Handoff { id, request, .. } => handoff::receive::merge(cx, from, id, request),
-            Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
+            Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
             Message::Gc {
                 body: GcMessage::Behind { slot, gc_epoch },
                 ..
-            } => self.directory.catch_up(cx, slot, gc_epoch),
+            } => self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch),
             Message::Gc { id, body } => {
                 let clean = self.rebalance.is_clean();
-                if let Some(raise) = self.gc.message(cx, clean, from, id, body) {
+                if let Some(raise) = self.gc.on_message(cx, clean, from, id, body) {
                     store_gc_epoch(cx, raise);
                 }
             }
-            Message::Strong { id, request, .. } => strong::serve::request(cx, from, id, request),
+            Message::Strong { id, request, .. } => {
+                strong::serve::on_paxos_request(cx, from, id, request);
+            }
             Message::Members { members } => {
                 shared.cluster.merge_members(&mut shared.out, &members);
             }
@@ -128,21 +143,27 @@ impl Parts {
                 self.directory
                     .handle_announcement(cx, from, &who, left, &heard);
             }
-            Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
-            Message::Heartbeat { id, .. } => cx.tell_clock(from, id),
-            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.observe_clock(from, id, wall_ms),
+            Message::Announced(answer) => self.directory.on_announce_answer(cx, from, answer),
+            Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
+            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.record_peer_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
         }
     }
 
     /// Routes a message about Merkle trees.
-    fn route_tree(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, body: TreeMessage) {
+    fn route_merkle_message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        body: TreeMessage,
+    ) {
         if matches!(body, TreeMessage::Roots(_)) {
             self.operations
-                .reply(cx, from, id, Message::Tree { id, body });
+                .deliver_reply(cx, from, id, Message::Tree { id, body });
         } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
-            self.sync.message(cx, from, id, body);
+            self.sync.on_message(cx, from, id, body);
         }
     }
 
@@ -169,10 +190,10 @@ impl Parts {
         let cx = &mut shared.cx();
         let answer = match body {
             MaintenanceMessage::Scrub(AskScrub { begin }) => {
-                MaintenanceMessage::Scrubbing(self.sync.scrub(cx, begin))
+                MaintenanceMessage::Scrubbing(self.sync.on_scrub_request(cx, begin))
             }
             MaintenanceMessage::Compact(AskCompaction { begin }) => {
-                MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
+                MaintenanceMessage::Compacting(Box::new(self.start_or_poll_compaction(cx, begin)))
             }
             MaintenanceMessage::Drain(Drain { on }) => {
                 self.set_drained(shared, on);
@@ -189,9 +210,12 @@ impl Parts {
             | MaintenanceMessage::Compacting(_)
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Drained { .. } => {
-                return self
-                    .operations
-                    .reply(cx, from, id, Message::Maintenance { id, body });
+                return self.operations.deliver_reply(
+                    cx,
+                    from,
+                    id,
+                    Message::Maintenance { id, body },
+                );
             }
         };
         let message = Message::Maintenance { id, body: answer };
@@ -200,8 +224,8 @@ impl Parts {
 
     /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
     /// removes expired values and dropped buckets.
-    fn compact(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
-        let scrub = self.sync.scrub(cx, begin);
+    fn start_or_poll_compaction(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
+        let scrub = self.sync.on_scrub_request(cx, begin);
         if begin {
             self.compaction_wished = scrub.wished;
         }

@@ -44,25 +44,27 @@ impl Parts {
     pub(super) fn pump(&mut self, shared: &mut Shared) {
         loop {
             while let Some(change) = shared.replica.poll_change() {
-                self.record_changed(shared, &change);
+                self.on_record_changed(shared, &change);
             }
             while let Some(mut command) = shared.replica.poll_command() {
                 if let Command::Write { ticket, writes } = &mut command {
-                    self.derived().stage(&mut shared.cx(), *ticket, writes);
+                    self.derived()
+                        .add_rows_to_batch(&mut shared.cx(), *ticket, writes);
                 }
                 shared.out.push(Output::Store(command));
             }
             if let Some(event) = shared.out.poll_urgent_event() {
-                self.dispatch(shared, event);
+                self.route_internal_event(shared, event);
             } else if let Some((caller, location, done)) = shared.replica.poll_done() {
                 self.route_job_result(shared, caller, &location, done);
             } else if let Some((handle, notice)) = shared.out.poll_notice() {
-                self.operations.notice(&mut shared.cx(), handle, notice);
+                self.operations
+                    .deliver_notice(&mut shared.cx(), handle, notice);
             } else if let Some(message) = shared.out.poll_loopback() {
                 let me = shared.cluster.me;
                 self.receive(shared, me, message);
             } else if let Some(event) = shared.out.poll_internal_event() {
-                self.dispatch(shared, event);
+                self.route_internal_event(shared, event);
             } else if let Some(damage) = shared.replica.poll_damaged() {
                 if !damage.location().is_hint() {
                     self.sync.invalidate_leaf_of(damage.location().key.token);
@@ -74,34 +76,34 @@ impl Parts {
                 self.route_gossip(shared, output);
             } else if let Some(handle) = shared
                 .wakeups
-                .poll_granted(shared.cluster.now.mono, shared.cluster.limits.awake_max)
+                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.awake_max)
             {
                 shared.out.notify(handle, Notice::Permit);
             } else {
                 break;
             }
         }
-        self.operations.run_spawned(&mut shared.cx());
+        self.operations.register_spawned(&mut shared.cx());
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
         self.directory.continue_quarantine(&mut shared.cx());
-        if !shared.cluster.ready && self.directory.has_waited_enough(&shared.cx()) {
+        if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
             shared.out.event(Event::Ready);
         }
     }
 
     /// Tells the parts that the store has written a record or a hint.
-    fn record_changed(&mut self, shared: &mut Shared, change: &RecordChange) {
+    fn on_record_changed(&mut self, shared: &mut Shared, change: &RecordChange) {
         if change.location.is_hint() {
-            self.hints.changed(shared.cluster.now.mono);
+            self.hints.on_hints_changed(shared.cluster.now.mono);
         } else {
             if change.repairs_damage() {
                 self.damage_totals.repaired += 1;
             }
-            self.watchers.changed(&mut shared.cx(), change);
-            self.sync.changed(change);
-            self.derived().finished(&shared.cx(), Some(change));
+            self.watchers.notify_of_change(&mut shared.cx(), change);
+            self.sync.on_record_changed(change);
+            self.derived().on_write_finished(&shared.cx(), Some(change));
         }
     }
 
@@ -118,60 +120,62 @@ impl Parts {
         let cx = &mut shared.cx();
         // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
         // `is_fenced` even if the write failed, because the call also stops tracking the write.
-        if let Some((node, id)) = caller.voted_for()
-            && self.rebalance.is_fenced(cx, node, id, record_key)
+        if let Some((node, id)) = caller.peer_awaiting_ack()
+            && self.rebalance.is_write_fenced(cx, node, id, record_key)
             && is_stored
         {
-            return cx.refuse_stale(node, id);
+            return cx.refuse_stale_epoch(node, id);
         }
         match caller {
             Caller::Nobody => {}
-            Caller::Tree(task) => self.sync.done(cx, task, record_key, done),
+            Caller::Tree(task) => self.sync.on_job_done(cx, task, record_key, done),
             Caller::Holder(node, id) | Caller::Receipt(node, id) => {
-                handoff::receive::answer_holder(cx, node, id, record_key, done);
+                handoff::receive::on_handoff_job_done(cx, node, id, record_key, done);
             }
-            Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
-            Caller::Gc(task) => self.gc.voter.done(cx, task, record_key, done),
+            Caller::Inquiry(number) => self.hints.on_hint_read(cx, number, location, done),
+            Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             Caller::Op(handle)
                 if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(handle) =>
             {
-                cx.out.delay(handle, done);
+                cx.out.delay_ack(handle, done);
             }
             Caller::Op(handle) => cx.out.notify(handle, Notice::Local(done)),
-            Caller::Peer(node, id) => peers::stored(cx, node, id, record_key, done),
-            Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, record_key, done),
+            Caller::Peer(node, id) => peers::send_write_verdict(cx, node, id, record_key, done),
+            Caller::Proposer(node, id) => {
+                strong::serve::on_vote_stored(cx, node, id, record_key, done);
+            }
             Caller::Reader(node, id, omissions) => {
-                peers::read(cx, node, id, omissions, record_key, done);
+                peers::answer_fetch(cx, node, id, omissions, record_key, done);
             }
             Caller::Lagging(node, id) => {
-                peers::catch_up(cx, &mut self.operations, node, id, record_key, &done);
+                peers::send_whole_record(cx, &mut self.operations, node, id, record_key, &done);
             }
         }
     }
 
     /// Passes an event from one part of the node to the parts that must act on it.
-    fn dispatch(&mut self, shared: &mut Shared, event: InternalEvent) {
+    fn route_internal_event(&mut self, shared: &mut Shared, event: InternalEvent) {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
         let directory = &mut self.directory;
         match event {
-            InternalEvent::Received(bytes) => self.rebalance.transfers.page_received(bytes),
+            InternalEvent::Received(bytes) => self.rebalance.transfers.count_received_bytes(bytes),
             InternalEvent::Pulled(handle) => {
                 self.rebalance
-                    .pulled(&mut shared.cx(), operations, directory, handle);
+                    .on_transfer_done(&mut shared.cx(), operations, directory, handle);
             }
             InternalEvent::HandoffEnded(handle, outcome) => {
                 let cx = &mut shared.cx();
-                self.hints.handoff_ended(cx, handle, &outcome);
+                self.hints.on_handoff_ended(cx, handle, &outcome);
                 self.rebalance
-                    .handoff_ended(cx, operations, handle, &outcome);
+                    .on_handoff_ended(cx, operations, handle, &outcome);
             }
             InternalEvent::Unsettled(key) => {
-                strong::begin::settle(&mut shared.cx(), operations, &key);
+                strong::begin::repropose_state(&mut shared.cx(), operations, &key);
             }
             InternalEvent::Reached(node) => {
-                self.sync.peer_up(&mut shared.cx(), node);
-                self.hints.peer_up(&mut shared.cx(), node);
+                self.sync.on_peer_up(&mut shared.cx(), node);
+                self.hints.on_peer_up(&mut shared.cx(), node);
             }
             InternalEvent::DirectoryRefused => {
                 self.rebalance.restart_moves(&shared.cx(), operations);
@@ -181,7 +185,7 @@ impl Parts {
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.pages = PageServer::default();
                 self.rebalance.restart_moves(&shared.cx(), operations);
-                shared.out.refuse_unacknowledged(Limit::Quarantining);
+                shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::forget_local_copies(operations, shared.cluster.me);
             }
             InternalEvent::LossEnding(loss, mut batch) => {
@@ -198,8 +202,8 @@ impl Parts {
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
                 self.derived().invalidate(&shared.cx(), Loss::Quarantine);
-                self.hints.forget_all(now);
-                self.refresh(shared, 0..=u8::MAX);
+                self.hints.reset_deliveries(now);
+                self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
                 self.directory.register_soon(&shared.cx());
                 self.rebalance.report_soon(now);
@@ -217,9 +221,10 @@ impl Parts {
             quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
                 if update.state == State::Up {
                     shared.cluster.set_draining(update.node, false);
-                    self.sync.peer_up(&mut shared.cx(), update.node);
-                    self.hints.peer_up(&mut shared.cx(), update.node);
-                    self.directory.announce(&mut shared.cx(), update.node);
+                    self.sync.on_peer_up(&mut shared.cx(), update.node);
+                    self.hints.on_peer_up(&mut shared.cx(), update.node);
+                    self.directory
+                        .announce_directory(&mut shared.cx(), update.node);
                     self.rebalance.send_progress(&mut shared.cx(), update.node);
                 }
                 shared.out.event(Event::Membership(event));

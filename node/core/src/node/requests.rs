@@ -13,7 +13,7 @@ use crate::{
     message::Principal,
     node::parts::Parts,
     runtime::context::{Origin, Shared},
-    serve::begin::{admit, begin, pace, refusal},
+    serve::begin::{admit, begin, classify_pace, overload_error},
 };
 
 impl Parts {
@@ -27,7 +27,7 @@ impl Parts {
     ) {
         match admit(&shared.cx(), &request, self.failed) {
             Ok(bytes) => {
-                let pace = pace(&shared.cx(), &request);
+                let pace = classify_pace(&shared.cx(), &request);
                 let origin = shared.load.begin(id, bytes, pace);
                 if let Err(error) = self.route_request(shared, origin, principal, request) {
                     shared.cx().reply(origin, Response::Error(error));
@@ -35,7 +35,7 @@ impl Parts {
             }
             Err(limit) => {
                 shared.out.event(Event::Refused { limit });
-                let response = Response::Error(refusal(limit, &request));
+                let response = Response::Error(overload_error(limit, &request));
                 shared.out.push(Output::Reply { id, response });
             }
         }
@@ -66,13 +66,13 @@ impl Parts {
         match request {
             Request::RingChange(change) => self
                 .rebalance
-                .request(cx, operations, directory, origin, principal, &change),
+                .on_ring_request(cx, operations, directory, origin, principal, &change),
             Request::Bucket(change) => self
                 .rebalance
-                .bucket_request(cx, operations, directory, origin, change),
+                .on_bucket_request(cx, operations, directory, origin, change),
             Request::Access(access) => self
                 .rebalance
-                .access_request(cx, operations, directory, origin, principal, access),
+                .on_access_request(cx, operations, directory, origin, principal, access),
             Request::Get(_)
             | Request::Put(_)
             | Request::Delete(_)
@@ -95,8 +95,8 @@ impl Parts {
         name: &str,
     ) -> Result<(), ErrorBody> {
         let Shared { cluster, out, .. } = shared;
-        cluster.forget(out, name)?;
-        let mut answer = self.rebalance.ring_answer(&shared.cx());
+        cluster.forget_node(out, name)?;
+        let mut answer = self.rebalance.ring_status(&shared.cx());
         answer.forgotten = true;
         answer.note = format!("{name} was not in the ring and is forgotten");
         let response = Response::RingChange(Box::new(answer));

@@ -29,7 +29,7 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |parts, _| parts.operations.next_timeout(),
-        fire: |parts, shared| parts.operations.timeout(&mut shared.cx()),
+        fire: |parts, shared| parts.operations.wake_due(&mut shared.cx()),
     },
     Timer {
         // A barred node probes nobody. It would take all members for down, and spread that once it is let in.
@@ -48,13 +48,13 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |parts, _| parts.derived_schedule.next_timeout(),
-        fire: |parts, shared| parts.derived().timeout(&mut shared.cx()),
+        fire: |parts, shared| parts.derived().on_timeout(&mut shared.cx()),
     },
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),
         fire: |parts, shared| {
             let unclean = parts.rebalance.departed_node_with_data(&shared.cx());
-            parts.gc.timeout(&mut shared.cx(), unclean);
+            parts.gc.on_timeout(&mut shared.cx(), unclean);
         },
     },
     Timer {
@@ -67,7 +67,7 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |parts, _| Some(parts.next_upkeep),
-        fire: upkeep,
+        fire: expire_and_renew,
     },
 ];
 
@@ -97,26 +97,26 @@ fn unless_quarantining(shared: &Shared, deadline: Instant) -> Option<Instant> {
 fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
     let now = shared.cluster.now.mono;
     // The governor sets the pace of background work, so it samples the load before a tick starts any.
-    if parts.sync.ticks_at() <= now {
+    if parts.sync.next_tick_at() <= now {
         let Shared {
             cluster,
             governor,
             load,
             ..
         } = shared;
-        governor.set_distance(cluster.gossip.round_trip_max());
+        governor.set_max_round_trip(cluster.gossip.round_trip_max());
         governor.tick(now, load.requests, cluster.limits.requests_max);
     }
     let recovering = parts.operations.recoveries().len();
-    parts.sync.timeout(&mut shared.cx(), recovering);
-    parts.lags.timeout(&mut shared.cx(), &parts.sync);
+    parts.sync.on_timeout(&mut shared.cx(), recovering);
+    parts.lags.persist_if_due(&mut shared.cx(), &parts.sync);
 }
 
 fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {
-    if parts.rebalance.reports_at() <= shared.cluster.now.mono {
+    if parts.rebalance.next_report_at() <= shared.cluster.now.mono {
         shared.cluster.expire_pending_members(&mut shared.out);
     }
-    parts.rebalance.timeout(
+    parts.rebalance.on_timeout(
         &mut shared.cx(),
         &mut parts.operations,
         &mut parts.directory,
@@ -124,11 +124,11 @@ fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {
 }
 
 /// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.
-fn upkeep(parts: &mut Parts, shared: &mut Shared) {
+fn expire_and_renew(parts: &mut Parts, shared: &mut Shared) {
     let now = shared.cluster.now.mono;
     shared.repairs.expire(&mut shared.out, now);
-    shared.wakeups.expire(now);
+    shared.wakeups.expire_permits(now);
     parts.watchers.expire(now);
-    shared.cx().lease_stamps();
+    shared.cx().renew_stamp_lease();
     parts.next_upkeep = now + UPKEEP_INTERVAL;
 }

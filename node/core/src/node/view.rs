@@ -123,7 +123,7 @@ impl<'a> View<'a> {
     /// The number of unanswered client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {
-        self.shared.load.requests + self.parts.operations.forwarded()
+        self.shared.load.requests + self.parts.operations.forwarded_count()
     }
 
     /// True if no ring change, cleanup or quarantine is in progress on this node.
@@ -163,9 +163,11 @@ impl<'a> View<'a> {
     /// The progress of this node in a ring change.
     #[must_use]
     pub fn progress_of_moves(self) -> Progress {
-        self.parts
-            .rebalance
-            .progress(&self.shared.cluster, &self.shared.replica, &self.shared.out)
+        self.parts.rebalance.own_progress(
+            &self.shared.cluster,
+            &self.shared.replica,
+            &self.shared.out,
+        )
     }
 
     /// The bytes that transfers have received since this node started.
@@ -254,7 +256,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
         let lags = self.parts.sync.site_lags(&self.shared.cluster);
-        self.parts.lags.complete(
+        self.parts.lags.fill_in_stored_lags(
             lags,
             self.shared.clock.confirmed_ms(self.shared.cluster.now),
         )
@@ -277,19 +279,19 @@ impl<'a> View<'a> {
     pub fn pairs(self) -> Vec<PairReport> {
         self.parts
             .sync
-            .pairs(self.shared.cluster.me, self.shared.cluster.now.mono)
+            .pair_reports(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
     /// Returns the ids of the comparisons of Merkle trees that this node leads now.
     #[must_use]
     pub fn comparisons(self) -> Vec<u64> {
-        self.parts.sync.comparisons().collect()
+        self.parts.sync.session_ids().collect()
     }
 
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
     #[must_use]
     pub fn logs(self) -> (usize, Option<u64>) {
-        self.parts.logs.extent()
+        self.parts.logs.size_and_oldest_time()
     }
 
     /// Returns how many requests wait for a change, or for a page of a feed.
@@ -301,13 +303,13 @@ impl<'a> View<'a> {
     /// The share of time that background work may take now, in thousandths.
     #[must_use]
     pub fn background_share(self) -> u32 {
-        self.shared.governor.share()
+        self.shared.governor.background_share()
     }
 
     /// How long the steps of each background job have taken since the start.
     #[must_use]
     pub fn background_spent(self) -> Vec<(&'static str, Duration)> {
-        self.shared.governor.spent().to_vec()
+        self.shared.governor.time_spent_by_job().to_vec()
     }
 
     /// Returns the number of tombstones at the last complete scan, and of keys that wait for
@@ -316,7 +318,7 @@ impl<'a> View<'a> {
     pub fn tombstones(self) -> (u64, usize) {
         (
             self.parts.gc.candidates.tombstones(),
-            self.parts.gc.candidates.waiting(),
+            self.parts.gc.candidates.waiting_count(),
         )
     }
 
@@ -330,7 +332,7 @@ impl<'a> View<'a> {
     /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        self.parts.sync.audit(&self.shared.cluster, objects)
+        self.parts.sync.audit_trees(&self.shared.cluster, objects)
     }
 
     /// Checks the Merkle tree that a restart would load against all stored records, and describes a
@@ -345,7 +347,7 @@ impl<'a> View<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        AntiEntropy::audit_stored(cluster, objects, trees)
+        AntiEntropy::audit_stored_hashes(cluster, objects, trees)
     }
 
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on
@@ -353,17 +355,19 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn hints_held(self) -> Option<(usize, usize)> {
         let index = self.shared.replica.hints();
-        index.is_complete().then(|| (index.count(), index.load().0))
+        index
+            .is_complete()
+            .then(|| (index.count(), index.bytes_used_and_limit().0))
     }
 
     /// The hint totals for each owner, and the limit on the bytes of all hints.
     #[must_use]
     pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
-        let most = self.shared.replica.hints().load().1;
+        let most = self.shared.replica.hints().bytes_used_and_limit().1;
         (
             self.parts
                 .hints
-                .kept(&self.shared.cluster, &self.shared.replica),
+                .totals_by_owner(&self.shared.cluster, &self.shared.replica),
             most,
         )
     }
@@ -386,7 +390,7 @@ impl<'a> View<'a> {
     /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     #[must_use]
     pub fn quarantine(self) -> (u64, u64) {
-        self.parts.directory.quarantined()
+        self.parts.directory.quarantine_totals()
     }
 
     /// How many reads were hedged.
@@ -414,9 +418,9 @@ impl<'a> View<'a> {
     /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn gauges(self) -> Gauges {
-        let (keys, store_bytes) = self.shared.replica.load();
+        let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
         let postponed = self.parts.rebalance.postponed_load();
-        let hints = self.shared.replica.hints().load();
+        let hints = self.shared.replica.hints().bytes_used_and_limit();
         let inquiries = self.parts.hints.inquiries_load();
         let mut gauges = vec![
             (
@@ -471,19 +475,19 @@ impl<'a> View<'a> {
             ),
             (
                 "damages",
-                self.shared.replica.damages(),
+                self.shared.replica.damaged_record_count(),
                 self.shared.cluster.limits.damages_max,
             ),
         ];
         let (tasks, tasks_max) = self.parts.gc.voter.load();
         gauges.push(("gc_tasks", tasks, tasks_max));
-        let waiting = self.parts.gc.candidates.waiting();
+        let waiting = self.parts.gc.candidates.waiting_count();
         gauges.push(("gc_waiting", waiting, crate::maintain::gc::WAITING_MAX));
         for (pool, name) in ReadPool::ALL {
             gauges.push((
                 name,
-                self.parts.pages.reading(pool),
-                pool.max(&self.shared.cluster.limits),
+                self.parts.pages.reads_in_progress(pool),
+                pool.max_concurrent_reads(&self.shared.cluster.limits),
             ));
         }
         gauges.extend(self.parts.sync.load());
@@ -495,24 +499,24 @@ impl<'a> View<'a> {
     pub fn status(self) -> NodeStatus {
         let corrupt = self.parts.damage_totals.found;
         let repaired = self.parts.damage_totals.repaired;
-        let (behind_keys, oldest) = self.parts.sync.behind();
+        let (behind_keys, oldest) = self.parts.sync.repair_backlog();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
             id: Some(self.shared.replica.identity().uuid.to_string()),
             epoch: self.shared.cluster.ring.epoch().get(),
             hints_held: self.shared.replica.hints().count() as u64,
-            hints_for: self.hints_for(),
+            hints_for: self.hint_counts_by_owner(),
             corrupt,
             repaired,
             gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
                 .parts
                 .sync
-                .scrubbed()
+                .last_scrub_at()
                 .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
-            quarantine: self.parts.directory.quarantined().0,
+            quarantine: self.parts.directory.quarantine_totals().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
-            disk_low: self.shared.cluster.host_status.low_space(),
+            disk_low: self.shared.cluster.host_status.free_bytes_if_low(),
             unreachable: self.shared.cluster.host_status.unreachable.clone(),
             certificate_expires: self.shared.cluster.host_status.certificate_expires,
             issuer: self.shared.cluster.host_status.issuer.clone(),
@@ -533,7 +537,7 @@ impl<'a> View<'a> {
                 || self.is_rebuilding(),
             behind_keys,
             site_lags: self.site_lags(),
-            building: self.parts.indexes.building(&self.shared.cluster),
+            building: self.parts.indexes.builds_in_progress(&self.shared.cluster),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.name(peer), ago.as_secs())
@@ -543,8 +547,8 @@ impl<'a> View<'a> {
     }
 
     /// The number of hints that this node holds for each replica.
-    fn hints_for(self) -> Vec<(String, u64)> {
-        let sums = self.shared.replica.hints().sums();
+    fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
+        let sums = self.shared.replica.hints().totals_by_owner();
         sums.map(|sum| (self.shared.cluster.name(sum.owner), sum.count as u64))
             .collect()
     }

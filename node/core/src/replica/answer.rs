@@ -24,7 +24,7 @@ const KNOWN_OPS_MIN: usize = 8;
 impl Replica {
     /// Returns a cached record that a read of this key should name, so that replicas with the same bytes
     /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
-    pub(crate) fn known(&self, key: &RecordKey) -> Option<Arc<Stored>> {
+    pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<Stored>> {
         let stored = self.cache.peek(&key.into())?;
         (stored.record.version_set.remembered() >= KNOWN_OPS_MIN).then(|| Arc::clone(stored))
     }
@@ -33,7 +33,7 @@ impl Replica {
     /// `full_max` bytes. A suspect record, which may lack writes, is always sent whole: it does not
     /// count towards the quorum, but the reader needs its values. `accepted` says whether this replica
     /// has accepted a strong key's state in Paxos.
-    pub(crate) fn fetched(
+    pub(crate) fn build_read_reply(
         &self,
         id: RpcId,
         key: &RecordKey,
@@ -51,7 +51,7 @@ impl Replica {
             }
             Held::Present(stored) => {
                 let suspect = doubtful || stored.record.suspect;
-                digest = !suspect && full_max.is_some_and(|max| is_larger(stored, max));
+                digest = !suspect && full_max.is_some_and(|max| values_exceed(stored, max));
                 let bytes = if digest {
                     without_values(key, &stored.record)
                 } else {
@@ -74,7 +74,7 @@ impl Replica {
 }
 
 /// True if the record's values are larger than `max` bytes.
-fn is_larger(stored: &Stored, max: u32) -> bool {
+fn values_exceed(stored: &Stored, max: u32) -> bool {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let values = || {
         let siblings = stored.record.version_set.siblings();

@@ -48,7 +48,7 @@ struct CachedRecord {
 impl CachedRecord {
     fn empty(location: &Location) -> Self {
         Self {
-            key: location.key.detached(),
+            key: location.key.deep_copy(),
             stored: None,
             stored_bytes: 0,
             used: false,
@@ -105,7 +105,11 @@ impl RecordCache {
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
     /// used.
-    pub(super) fn peek_same(&self, location: &Location, bytes: &Bytes) -> Option<&Arc<Stored>> {
+    pub(super) fn peek_if_same_bytes(
+        &self,
+        location: &Location,
+        bytes: &Bytes,
+    ) -> Option<&Arc<Stored>> {
         self.peek(location).filter(|stored| stored.has_bytes(bytes))
     }
 
@@ -204,11 +208,11 @@ mod tests {
         let mut cache = RecordCache::new(1 << 20);
         cache.insert(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
-        assert!(cache.peek_same(&location(1), &value).is_some());
-        assert!(cache.peek_same(&location(1), &other).is_none());
-        assert!(cache.peek_same(&location(2), &value).is_none());
+        assert!(cache.peek_if_same_bytes(&location(1), &value).is_some());
+        assert!(cache.peek_if_same_bytes(&location(1), &other).is_none());
+        assert!(cache.peek_if_same_bytes(&location(2), &value).is_none());
         cache.remove(&location(1));
-        assert!(cache.peek_same(&location(1), &value).is_none());
+        assert!(cache.peek_if_same_bytes(&location(1), &value).is_none());
     }
 
     #[test]

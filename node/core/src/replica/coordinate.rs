@@ -34,7 +34,7 @@ impl Replica {
                 waits
             }
             Err(refusal) => {
-                self.refuse_for(caller, location.clone(), refusal);
+                self.refuse_job(caller, location.clone(), refusal);
                 Waits::No
             }
         }
@@ -46,12 +46,12 @@ impl Replica {
         location: &Location,
         mut intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
-        self.recall_delivered(location, &mut intent);
+        self.build_on_delivered_hint(location, &mut intent);
         let suspect = entry.latest.is_suspect();
         let merged = match (&entry.latest, &intent.base) {
             (Held::Unreadable, None) => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
-                let received = self.receive(location, latest.version_set(), base.clone())?;
+                let received = self.merge_received(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
                 let nothing = received.version_set.clock().is_empty();
@@ -100,7 +100,7 @@ impl Replica {
             Coordinated::AlreadyApplied => {
                 let mut known = local.expect("the key knows the operation").into_owned();
                 if let Some(retry) = retry {
-                    changed |= known.learn_replaced(
+                    changed |= known.record_replaced_ops(
                         retry.op,
                         &retry.context,
                         retry.written_at_ms,
@@ -148,9 +148,11 @@ impl Replica {
             Effect::AddMember => set::add(local, minter, write, admission),
             Effect::Overwrite => lww::put(local, minter, write, admission),
             Effect::Increment(counting) => {
-                self.count(location, local, &write, admission, Some(counting))
+                self.apply_counter_write(location, local, &write, admission, Some(counting))
             }
-            Effect::DeleteCounter => self.count(location, local, &write, admission, None),
+            Effect::DeleteCounter => {
+                self.apply_counter_write(location, local, &write, admission, None)
+            }
         }
     }
 }

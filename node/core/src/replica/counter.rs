@@ -20,7 +20,7 @@ const UNANSWERED_MAX: usize = 16_384;
 
 impl Replica {
     /// Applies an increment, or a delete if there is no `counting`, to the merged state of the key.
-    pub(super) fn count(
+    pub(super) fn apply_counter_write(
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
@@ -61,7 +61,7 @@ impl Replica {
         let fresh = counting.map_or(End::NEVER, |counting| {
             counter.fresh_end(write.now_ms, counting.lifetime)
         });
-        let (actor, rule) = self.counting_actor(location, local, &counter, fresh)?;
+        let (actor, rule) = self.choose_counter_actor(location, local, &counter, fresh)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
@@ -77,7 +77,7 @@ impl Replica {
                 at_ms,
                 write.repeated,
                 self.counter_listed,
-                |dot| self.answer_to(dot),
+                |dot| self.increment_outcome(dot),
             )?;
             self.unanswered.insert(dot, Answer::Open);
             dot
@@ -92,7 +92,8 @@ impl Replica {
                 gc_epoch,
                 at_ms,
             };
-            self.fallback_shards.wrote(&location.key, last);
+            self.fallback_shards
+                .record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::of_counter(counter);
         Ok(Coordinated::Minted {
@@ -103,7 +104,7 @@ impl Replica {
     }
 
     /// Returns the actor of a write that must end by `fresh`, and why it is a new one.
-    fn counting_actor(
+    fn choose_counter_actor(
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
@@ -113,8 +114,10 @@ impl Replica {
         let proof;
         let clock = if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
-            proof =
-                local.and_then(|hint| self.fallback_shards.proof(&location.key, gc_epoch, hint));
+            proof = local.and_then(|hint| {
+                self.fallback_shards
+                    .last_own_dot_clock(&location.key, gc_epoch, hint)
+            });
             proof.as_ref()
         } else {
             local.map(VersionSet::clock)
@@ -124,21 +127,22 @@ impl Replica {
             let (epoch, _) = clock.highest(uuid);
             let actor = Actor { uuid, epoch };
             // A shard that cannot make its duplicates ends, and keeps its list instead.
-            let lacks_duplicates = counter.lacks_duplicates_for(actor, |dot| self.answer_to(dot));
+            let lacks_duplicates =
+                counter.lacks_duplicates_for(actor, |dot| self.increment_outcome(dot));
             !lacks_duplicates && !counter.outlasts(actor, fresh)
         });
         let actor = self.minter.actor(clock);
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
     }
 
-    fn answer_to(&self, dot: Dot) -> Answer {
+    fn increment_outcome(&self, dot: Dot) -> Answer {
         let answer = self.unanswered.get(&dot);
         answer.copied().unwrap_or(Answer::Acknowledged)
     }
 
     /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
     /// fallback does not rely on it to know its last dot.
-    pub(super) fn receive(
+    pub(super) fn merge_received(
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
@@ -151,13 +155,15 @@ impl Replica {
     }
 
     /// Lets the write of a fallback build on the hint that it has delivered last, if that is of a counter.
-    pub(super) fn recall_delivered(&self, location: &Location, intent: &mut Intent) {
+    pub(super) fn build_on_delivered_hint(&self, location: &Location, intent: &mut Intent) {
         if !location.is_hint() {
             return;
         }
         let gc_epoch = self.gc_epoch(location.key.token);
         let at_ms = intent.write.written_at_ms;
-        let kept = self.fallback_shards.kept(&location.key, gc_epoch, at_ms);
+        let kept = self
+            .fallback_shards
+            .delivered_hint(&location.key, gc_epoch, at_ms);
         if let Some(kept) = kept.and_then(VersionSet::counter) {
             let base = intent.base.get_or_insert_default();
             base.change_counter(|counter| counter.merge(kept));
@@ -165,7 +171,7 @@ impl Replica {
     }
 
     /// Records how the write with this dot has ended, if it is an increment.
-    pub(crate) fn answered(&mut self, dot: Dot, answer: Answer) {
+    pub(crate) fn record_increment_outcome(&mut self, dot: Dot, answer: Answer) {
         if self.unanswered.remove(&dot).is_some() && answer == Answer::Missing {
             self.unanswered.insert(dot, answer);
         }
@@ -173,7 +179,7 @@ impl Replica {
 
     /// Returns a number for a round of folding that this data directory has never used, and that is higher
     /// than all that it has. `None` if there is none now.
-    pub(crate) fn fold_number(&mut self) -> Option<u64> {
+    pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
         let is_own = self.minter.uuid() == self.identity.uuid;
         is_own.then(|| self.minter.take().ok())?
     }
@@ -188,7 +194,7 @@ impl Replica {
     ) -> Waits {
         let base = &vote.base;
         let uuid = self.minter.uuid();
-        self.change_undamaged(entry, location, caller, |counter| {
+        self.update_intact_counter(entry, location, caller, |counter| {
             let is_counting = counter
                 .newest_of(uuid)
                 .is_some_and(|own| base.names.contains(&own));
@@ -201,18 +207,18 @@ impl Replica {
     }
 
     /// Commits a fold. The counter may have changed since the votes, but not its folded part.
-    pub(super) fn fold(
+    pub(super) fn commit_fold(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
         base: Base,
     ) -> Waits {
-        self.change_undamaged(entry, location, caller, |counter| counter.commit(base))
+        self.update_intact_counter(entry, location, caller, |counter| counter.commit(base))
     }
 
     /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.
-    fn change_undamaged(
+    fn update_intact_counter(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
@@ -225,7 +231,7 @@ impl Replica {
             .filter(|_| !entry.latest.is_suspect());
         let mut counter = sound.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
-            self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
+            self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
             return Waits::No;
         };
         if sound.and_then(VersionSet::counter) == Some(&counter) {

@@ -80,14 +80,14 @@ impl Damages {
     }
 
     /// Records that a record was read and is damaged.
-    pub(super) fn found(&mut self, damage: &Damage) {
+    pub(super) fn on_damage_found(&mut self, damage: &Damage) {
         let location = damage.location();
         let (again, written) = match damage {
             Damage::Unreadable(_) => (self.known.get(location).is_some_and(|k| k.written), false),
             Damage::Suspect(_) => (false, true),
         };
         if again {
-            self.recovered(location);
+            self.on_recovered(location);
         }
         if self.known.contains_key(location) {
             return;
@@ -105,14 +105,14 @@ impl Damages {
     }
 
     /// Records that a damaged record is being overwritten, but may still lack writes (it stays suspect).
-    pub(super) fn written(&mut self, location: &Location) {
+    pub(super) fn on_suspect_write(&mut self, location: &Location) {
         if let Some(known) = self.known.get_mut(location) {
             known.written = true;
         }
     }
 
     /// Records that a complete record is being written, which repairs the damage.
-    pub(super) fn recovered(&mut self, location: &Location) {
+    pub(super) fn on_recovered(&mut self, location: &Location) {
         if let Some(known) = self.known.remove(location) {
             self.order.remove(&known.id);
         }
@@ -141,25 +141,25 @@ mod tests {
     #[test]
     fn damage_found_twice_is_one_until_something_is_written_over_it() {
         let mut damages = Damages::new(8);
-        damages.found(&unreadable(1));
+        damages.on_damage_found(&unreadable(1));
         let first = damages.id(&location(1));
-        damages.found(&unreadable(1));
+        damages.on_damage_found(&unreadable(1));
         assert_eq!(damages.id(&location(1)), first);
-        damages.written(&location(1));
-        damages.found(&Damage::Suspect(location(1)));
+        damages.on_suspect_write(&location(1));
+        damages.on_damage_found(&Damage::Suspect(location(1)));
         assert_eq!(damages.id(&location(1)), first);
-        damages.found(&unreadable(1));
+        damages.on_damage_found(&unreadable(1));
         assert!(first < damages.id(&location(1)));
     }
 
     #[test]
     fn damage_after_recovery_is_another_one() {
         let mut damages = Damages::new(8);
-        damages.found(&unreadable(1));
+        damages.on_damage_found(&unreadable(1));
         let first = damages.id(&location(1));
-        damages.recovered(&location(1));
+        damages.on_recovered(&location(1));
         assert_eq!(damages.id(&location(1)), None);
-        damages.found(&unreadable(1));
+        damages.on_damage_found(&unreadable(1));
         assert!(first < damages.id(&location(1)));
     }
 
@@ -167,7 +167,7 @@ mod tests {
     fn of_too_many_the_first_is_forgotten() {
         let mut damages = Damages::new(2);
         for key in 1..=3 {
-            damages.found(&unreadable(key));
+            damages.on_damage_found(&unreadable(key));
         }
         assert_eq!(damages.id(&location(1)), None);
         assert!(damages.id(&location(2)).is_some() && damages.id(&location(3)).is_some());

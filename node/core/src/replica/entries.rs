@@ -31,8 +31,9 @@ impl Held {
         };
         let compute = || {
             let entries_of = |value: &Bytes| {
-                let known = previous.and_then(|previous| previous.known_entries(indexes, value));
-                known.unwrap_or_else(|| index::entries(indexes, key, value))
+                let known =
+                    previous.and_then(|previous| previous.cached_index_entries(indexes, value));
+                known.unwrap_or_else(|| index::entries_of_value(indexes, key, value))
             };
             IndexEntries {
                 indexes: Arc::clone(indexes),
@@ -46,7 +47,11 @@ impl Held {
         entries.by_value.iter().flatten().cloned().collect()
     }
 
-    fn known_entries(&self, indexes: &Arc<[IndexInfo]>, value: &Bytes) -> Option<Vec<Bytes>> {
+    fn cached_index_entries(
+        &self,
+        indexes: &Arc<[IndexInfo]>,
+        value: &Bytes,
+    ) -> Option<Vec<Bytes>> {
         let Self::Present(stored) = self else {
             return None;
         };
@@ -66,7 +71,7 @@ fn values(stored: &Stored) -> impl Iterator<Item = &Bytes> {
 
 impl Replica {
     /// Deletes an entry that looks stale, unless this replica's own record has its term.
-    pub(super) fn unindex(
+    pub(super) fn drop_stale_index_entry(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,
@@ -76,7 +81,7 @@ impl Replica {
     ) {
         let needed = entry.latest.index_entries(&location.key, indexes, None);
         if !entry.latest.is_suspect() && !needed.contains(&stale) {
-            self.store(
+            self.store_latest_state(
                 tickets,
                 entry,
                 location,

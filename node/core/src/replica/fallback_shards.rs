@@ -63,16 +63,16 @@ impl FallbackShards {
     }
 
     /// Remembers a write that has just entered a hint.
-    pub(super) fn wrote(&mut self, key: &RecordKey, write: LastWrite) {
+    pub(super) fn record_hinted_write(&mut self, key: &RecordKey, write: LastWrite) {
         self.delivered.remove(key);
-        self.hinted.insert(key.detached(), write);
+        self.hinted.insert(key.deep_copy(), write);
         if self.hinted.len() > self.hinted_max {
             self.hinted.pop_first();
         }
     }
 
     /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
-    pub(super) fn keep(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
+    pub(super) fn keep_delivered_hint(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
         let last = self.hinted.get(key).copied();
         let Some(last) = last.filter(|last| hint.clock().covers(last.dot)) else {
             return;
@@ -83,11 +83,11 @@ impl FallbackShards {
             self.delivered_bytes = 0;
         }
         self.delivered_bytes += ENTRY_BYTES + key.key.len() + bytes;
-        self.delivered.insert(key.detached(), (last, hint.clone()));
+        self.delivered.insert(key.deep_copy(), (last, hint.clone()));
     }
 
     /// Returns the delivered hint on which a write from `at_ms` can build.
-    pub(super) fn kept(
+    pub(super) fn delivered_hint(
         &self,
         key: &RecordKey,
         gc_epoch: GcEpoch,
@@ -99,7 +99,7 @@ impl FallbackShards {
     }
 
     /// Returns a clock with only the last dot of this node, if its shard can go on from `state`.
-    pub(super) fn proof(
+    pub(super) fn last_own_dot_clock(
         &self,
         key: &RecordKey,
         gc_epoch: GcEpoch,
@@ -141,7 +141,7 @@ mod tests {
         let dot = counter.next_dot(actor);
         let hint = VersionSet::of_counter(counter);
         let mut shards = FallbackShards::new(1);
-        shards.wrote(
+        shards.record_hinted_write(
             &key,
             LastWrite {
                 dot,
@@ -149,13 +149,29 @@ mod tests {
                 at_ms: 0,
             },
         );
-        assert_eq!(shards.proof(&key, GcEpoch::new(5), &older), None);
-        shards.keep(&key, &older, 0);
-        shards.keep(&key, &hint, 0);
-        assert_eq!(shards.kept(&key, GcEpoch::new(5), IDLE_MAX_MS), Some(&hint));
-        assert_eq!(shards.kept(&key, GcEpoch::new(5), IDLE_MAX_MS + 1), None);
-        assert!(shards.proof(&key, GcEpoch::new(5), &hint).is_some());
-        assert_eq!(shards.proof(&key, GcEpoch::new(6), &hint), None);
-        assert_eq!(shards.kept(&key, GcEpoch::new(6), 0), None);
+        assert_eq!(
+            shards.last_own_dot_clock(&key, GcEpoch::new(5), &older),
+            None
+        );
+        shards.keep_delivered_hint(&key, &older, 0);
+        shards.keep_delivered_hint(&key, &hint, 0);
+        assert_eq!(
+            shards.delivered_hint(&key, GcEpoch::new(5), IDLE_MAX_MS),
+            Some(&hint)
+        );
+        assert_eq!(
+            shards.delivered_hint(&key, GcEpoch::new(5), IDLE_MAX_MS + 1),
+            None
+        );
+        assert!(
+            shards
+                .last_own_dot_clock(&key, GcEpoch::new(5), &hint)
+                .is_some()
+        );
+        assert_eq!(
+            shards.last_own_dot_clock(&key, GcEpoch::new(6), &hint),
+            None
+        );
+        assert_eq!(shards.delivered_hint(&key, GcEpoch::new(6), 0), None);
     }
 }

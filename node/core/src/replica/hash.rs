@@ -49,14 +49,14 @@ impl Hasher {
     }
 
     /// The hash that a key's record adds to its leaf.
-    pub(crate) fn held(&mut self, key: &RecordKey, held: &Held) -> u64 {
+    pub(crate) fn hash_record(&mut self, key: &RecordKey, held: &Held) -> u64 {
         match held {
             Held::Absent => 0,
-            Held::Unreadable => self.doubt(key),
+            Held::Unreadable => self.hash_damaged_record(key),
             Held::Present(stored) => *stored.sum.get_or_init(|| {
-                let state = self.state(key, &stored.record.version_set);
+                let state = self.hash_version_set(key, &stored.record.version_set);
                 if stored.record.suspect {
-                    state.wrapping_add(self.doubt(key))
+                    state.wrapping_add(self.hash_damaged_record(key))
                 } else {
                     state
                 }
@@ -65,11 +65,11 @@ impl Hasher {
     }
 
     /// The hash of a key's versions and clock. Zero if there are none.
-    pub(crate) fn state(&mut self, key: &RecordKey, version_set: &VersionSet) -> u64 {
+    pub(crate) fn hash_version_set(&mut self, key: &RecordKey, version_set: &VersionSet) -> u64 {
         if version_set.clock().is_empty() {
             return 0;
         }
-        self.begin(key);
+        self.begin_record(key);
         codec::put_clock(&mut self.scratch, version_set.clock());
         for (dot, sibling) in version_set.siblings() {
             let lasts = sibling.expires_at_ms.is_none();
@@ -99,40 +99,40 @@ impl Hasher {
 
     /// Returns the hash of a record's stored bytes. Unlike the record's Merkle hash, it also covers the
     /// ids of recent operations.
-    pub(crate) fn stored(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
-        self.begin_other(0, store_key);
+    pub(crate) fn hash_stored_bytes(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
+        self.begin_non_record(0, store_key);
         self.scratch.put_slice(record);
         self.finish()
     }
 
     /// Returns a hash for a damaged record. It differs on every node, so the record never compares
     /// as equal.
-    pub(crate) fn doubt(&mut self, key: &RecordKey) -> u64 {
-        self.begin(key);
-        self.finish_as_own()
+    pub(crate) fn hash_damaged_record(&mut self, key: &RecordKey) -> u64 {
+        self.begin_record(key);
+        self.finish_with_node_id()
     }
 
     /// Returns a hash for a leaf whose keys cannot be read. It differs on every node.
-    pub(crate) fn unreadable_leaf(&mut self, leaf: u32) -> u64 {
-        self.begin_other(u64::MAX, &leaf.to_le_bytes());
-        self.finish_as_own()
+    pub(crate) fn hash_unreadable_leaf(&mut self, leaf: u32) -> u64 {
+        self.begin_non_record(u64::MAX, &leaf.to_le_bytes());
+        self.finish_with_node_id()
     }
 
     /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory
     /// and its boot counter.
-    pub(crate) fn life(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
-        self.begin_other(boot, &uuid.get().to_le_bytes());
-        self.finish_as_own()
+    pub(crate) fn hash_boot_identity(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
+        self.begin_non_record(boot, &uuid.get().to_le_bytes());
+        self.finish_with_node_id()
     }
 
-    fn begin(&mut self, key: &RecordKey) {
+    fn begin_record(&mut self, key: &RecordKey) {
         self.scratch.clear();
-        key.bind(|part| self.scratch.put_slice(part));
+        key.feed_to_hasher(|part| self.scratch.put_slice(part));
     }
 
     /// Starts hashing an input that is not a record. `kind` is hashed too, so that different kinds of
     /// input get different hashes.
-    fn begin_other(&mut self, kind: u64, name: &[u8]) {
+    fn begin_non_record(&mut self, kind: u64, name: &[u8]) {
         self.scratch.clear();
         self.scratch.put_u64_le(kind);
         self.scratch.put_u64_le(name.len() as u64);
@@ -140,7 +140,7 @@ impl Hasher {
     }
 
     /// Finishes the hash with this node's id, so that no other node computes the same one.
-    fn finish_as_own(&mut self) -> u64 {
+    fn finish_with_node_id(&mut self) -> u64 {
         self.scratch.put_u64_le(self.me.get());
         self.finish()
     }

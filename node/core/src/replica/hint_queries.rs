@@ -27,10 +27,10 @@ impl Replica {
             };
             let decoded = format::decode(&key, record).ok();
             self.hints
-                .found(owner, &key, record.len(), decoded.as_ref());
+                .add_scanned_hint(owner, &key, record.len(), decoded.as_ref());
         }
         if !more || items.is_empty() {
-            self.hints.completed();
+            self.hints.mark_complete();
         }
     }
 
@@ -60,7 +60,7 @@ impl Replica {
     pub(crate) fn holds_hint_of(&self, key: &RecordKey) -> bool {
         let mut busy = self.entries.range(Location::from(key)..);
         !self.hints.complete
-            || !self.hints.of_key(key).is_empty()
+            || !self.hints.owners_hinted_for(key).is_empty()
             || busy
                 .by_ref()
                 .map(|(other, _)| other)

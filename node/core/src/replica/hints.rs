@@ -90,13 +90,14 @@ impl HintIndex {
         self.complete
     }
 
-    /// Marks the index as complete: every stored hint was passed to [`found`](Self::found).
-    pub(super) const fn completed(&mut self) {
+    /// Marks the index as complete: every stored hint was passed to
+    /// [`add_scanned_hint`](Self::add_scanned_hint).
+    pub(super) const fn mark_complete(&mut self) {
         self.complete = true;
     }
 
     /// Returns the bytes that hints use, and their limit.
-    pub(crate) const fn load(&self) -> (usize, usize) {
+    pub(crate) const fn bytes_used_and_limit(&self) -> (usize, usize) {
         (self.bytes + self.in_flight, self.bytes_max)
     }
 
@@ -109,7 +110,7 @@ impl HintIndex {
     }
 
     /// Returns the totals of the stored hints, for each replica that they are meant for.
-    pub(crate) fn sums(&self) -> impl Iterator<Item = HintSum> + '_ {
+    pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = HintSum> + '_ {
         self.owners.iter().map(|(owner, owed)| HintSum {
             owner: *owner,
             count: owed.keys.len(),
@@ -120,7 +121,7 @@ impl HintIndex {
     }
 
     /// Returns, in order, the keys above `after` of the hints that this node keeps for `owner`.
-    pub(crate) fn after<'a>(
+    pub(crate) fn keys_after<'a>(
         &'a self,
         owner: NodeId,
         after: Option<&'a RecordKey>,
@@ -132,14 +133,14 @@ impl HintIndex {
     }
 
     /// Returns the replicas for which this node keeps a hint of the key.
-    pub(crate) fn of_key(&self, key: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn owners_hinted_for(&self, key: &RecordKey) -> Vec<NodeId> {
         let kept = |(_, owed): &(&NodeId, &HintBacklog)| owed.keys.contains_key(key);
         let owners = self.owners.iter().filter(kept);
         owners.map(|(owner, _)| *owner).collect()
     }
 
     /// Adds a hint that a scan of the store found.
-    pub(super) fn found(
+    pub(super) fn add_scanned_hint(
         &mut self,
         owner: NodeId,
         key: &RecordKey,
@@ -158,7 +159,7 @@ impl HintIndex {
 
         let known = owed
             .keys
-            .entry(key.detached())
+            .entry(key.deep_copy())
             .or_insert(IndexedHint { bytes: 0, since_ms });
         let before = std::mem::replace(&mut known.bytes, bytes);
         owed.bytes = owed.bytes - before + bytes;
@@ -179,7 +180,7 @@ impl HintIndex {
     }
 
     /// Updates the index of hints after the store has completed a write at `location`.
-    pub(super) fn written(&mut self, location: &Location, state: &Held) {
+    pub(super) fn on_written(&mut self, location: &Location, state: &Held) {
         let Some(owner) = location.hint_for else {
             return;
         };
@@ -192,13 +193,13 @@ impl HintIndex {
         }
     }
 
-    pub(super) const fn begun(&mut self, location: &Location, bytes: usize) {
+    pub(super) const fn add_bytes_in_flight(&mut self, location: &Location, bytes: usize) {
         if location.is_hint() {
             self.in_flight += bytes;
         }
     }
 
-    pub(super) const fn ended(&mut self, location: &Location, bytes: usize) {
+    pub(super) const fn release_bytes_in_flight(&mut self, location: &Location, bytes: usize) {
         if location.is_hint() {
             self.in_flight -= bytes;
         }
@@ -209,7 +210,7 @@ impl HintIndex {
     }
 
     /// Returns the resource limit for which the node must refuse this job on a hint, if any.
-    pub(super) fn refuses(&self, job: &Job) -> Option<Limit> {
+    pub(super) fn refusing_limit(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
             Job::Merge(_) | Job::Coordinate(_) if self.is_full() => Some(Limit::HintBytes),

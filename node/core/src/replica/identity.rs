@@ -41,7 +41,7 @@ impl Replica {
     }
 
     /// Switches to minting dots under the data directory's UUID. This process must not have used it yet.
-    pub(crate) fn mint_as_directory(&mut self) {
+    pub(crate) fn mint_under_stored_uuid(&mut self) {
         let Identity {
             uuid,
             lease_start,
@@ -54,7 +54,7 @@ impl Replica {
     }
 
     /// Sets whether this node's data counts towards read quorums.
-    pub(crate) fn set_counts(&mut self, counts: bool) {
+    pub(crate) fn set_counts_for_reads(&mut self, counts: bool) {
         self.counts = counts;
     }
 
@@ -62,23 +62,23 @@ impl Replica {
     /// Peers use it to detect a rolled-back or copied directory. The caller must store the returned identity.
     pub(crate) fn next_incarnation(&mut self, mark: u64) -> Identity {
         self.identity.incarnations = self.identity.incarnations.and(mark);
-        self.to_store()
+        self.identity_to_store()
     }
 
     /// Records whether the node is being rebuilt after a loss of data. The caller must store the
     /// returned identity.
     pub(crate) fn set_rebuilding(&mut self, rebuilding: bool) -> Identity {
         self.identity.rebuilding = rebuilding;
-        self.to_store()
+        self.identity_to_store()
     }
 
     /// Switches to a new identity (UUID) of the data directory. The caller must have stored it durably.
-    pub(crate) fn rename(&mut self, identity: Identity) {
+    pub(crate) fn replace_identity(&mut self, identity: Identity) {
         self.identity = identity;
     }
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
-    pub(crate) fn forget_all(&mut self, limits: &Limits) {
+    pub(crate) fn clear_caches_and_indexes(&mut self, limits: &Limits) {
         assert!(
             self.entries.is_empty(),
             "no record in memory outlives a quarantine"
@@ -90,14 +90,14 @@ impl Replica {
     }
 
     /// Number of writes sent to the store so far.
-    pub(crate) const fn written(&self) -> u64 {
+    pub(crate) const fn store_write_count(&self) -> u64 {
         self.written
     }
 
     /// Returns the data directory's identity for writing to disk. The identity says how many actor epochs
     /// are reserved. A reservation that is still being written is included, so that storing the identity
     /// cannot undo it.
-    fn to_store(&self) -> Identity {
+    fn identity_to_store(&self) -> Identity {
         let ahead = if self.extending { EPOCH_LEASE } else { 0 };
         Identity {
             lease_end: self.identity.lease_end + ahead,
@@ -106,7 +106,7 @@ impl Replica {
     }
 
     /// Reserves more actor epochs on disk before the reserved ones run out.
-    pub(super) fn extend_lease(&mut self, tickets: &mut u64) {
+    pub(super) fn extend_epoch_lease(&mut self, tickets: &mut u64) {
         if self.extending {
             return;
         }
@@ -129,7 +129,7 @@ impl Replica {
             .insert(ticket, (StoreWork::Lease { uuid, end }, nowhere, 0));
     }
 
-    pub(super) fn lease_stored(&mut self, uuid: NodeUuid, end: u64) {
+    pub(super) fn on_epoch_lease_stored(&mut self, uuid: NodeUuid, end: u64) {
         self.extending = false;
         if self.identity.uuid == uuid {
             self.identity.lease_end = end;

@@ -38,7 +38,7 @@ impl OpHandle {
     }
 
     /// Returns the id of the operation's first round of requests.
-    pub(crate) const fn rpc(self) -> RpcId {
+    pub(crate) const fn first_rpc_id(self) -> RpcId {
         RpcId(self.0)
     }
 }
@@ -60,7 +60,7 @@ pub(crate) struct RecordWrite<'a> {
 impl<'a> RecordWrite<'a> {
     /// Returns each state that this write may replace on disk, oldest first. There are several, because a
     /// full disk may refuse any write that has not completed.
-    pub(crate) fn earlier(self) -> impl Iterator<Item = &'a Held> {
+    pub(crate) fn possible_prior_states(self) -> impl Iterator<Item = &'a Held> {
         std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
     }
 }
@@ -137,7 +137,7 @@ impl Caller {
 
     /// Returns the peer that counts this job's result towards a write quorum, and the id of its
     /// request.
-    pub(crate) const fn voted_for(self) -> Option<(NodeId, RpcId)> {
+    pub(crate) const fn peer_awaiting_ack(self) -> Option<(NodeId, RpcId)> {
         match self {
             Self::Peer(node, id) | Self::Holder(node, id) | Self::Proposer(node, id) => {
                 Some((node, id))
@@ -258,7 +258,7 @@ impl Merge {
     }
 
     /// Turns this into the merge of a delta, unless `base` is empty. The bytes of a delta are never stored.
-    pub(crate) fn upon(self, base: Clock) -> Self {
+    pub(crate) fn with_delta_base(self, base: Clock) -> Self {
         let bytes = self.bytes.filter(|_| base.is_empty());
         Self {
             base,
@@ -353,7 +353,7 @@ impl ActiveKey {
 
     /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
     /// may refuse any of the writes in progress. Empty bytes stand for no record.
-    pub(crate) fn on_disk(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn possible_disk_records(&self) -> impl Iterator<Item = &[u8]> {
         let states = self
             .writes
             .iter()
@@ -440,7 +440,7 @@ pub(crate) struct GcRequest {
 
 impl Job {
     /// Returns the size of the values that another node has sent with this job.
-    pub(super) fn foreign_bytes(&self) -> usize {
+    pub(super) fn peer_value_bytes(&self) -> usize {
         let (Self::Merge(Merge { incoming, .. })
         | Self::MergeSynced(Merge { incoming, .. })
         | Self::Accept(incoming, ..)) = self

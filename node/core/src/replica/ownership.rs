@@ -49,17 +49,17 @@ impl Replica {
     }
 
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.
-    pub(crate) fn peers_waiting(&self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn unacked_peer_writes(&self) -> Vec<(NodeId, RpcId)> {
         let mut peers = Vec::new();
         for entry in self.entries.values() {
             let queued = entry.queue.iter().filter(|(_, job)| is_write(job));
-            peers.extend(queued.filter_map(|(caller, _)| caller.voted_for()));
+            peers.extend(queued.filter_map(|(caller, _)| caller.peer_awaiting_ack()));
             for write in &entry.writes {
                 peers.extend(
                     write
                         .callers
                         .iter()
-                        .filter_map(|(caller, _)| caller.voted_for()),
+                        .filter_map(|(caller, _)| caller.peer_awaiting_ack()),
                 );
             }
         }
@@ -76,7 +76,8 @@ impl Replica {
         record: &Bytes,
     ) {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
-            self.fallback_shards.keep(&location.key, hint, record.len());
+            self.fallback_shards
+                .keep_delivered_hint(&location.key, hint, record.len());
         }
         self.delete_if_unchanged(tickets, entry, location, caller, record, None);
     }
@@ -110,7 +111,7 @@ impl Replica {
             return;
         }
         entry.latest = Held::Absent;
-        self.store(tickets, entry, location, None, <_>::default());
+        self.store_latest_state(tickets, entry, location, None, <_>::default());
     }
 
     /// Deletes a record, in one batch with the write `with`. Does so only if the record's durable bytes
@@ -135,10 +136,10 @@ impl Replica {
             Held::Unreadable => format::decode(&location.key, record).is_err(),
         };
         if !same {
-            return self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
+            return self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
         }
         entry.latest = Held::Absent;
-        self.store(tickets, entry, location, with, [(caller, None)].into());
+        self.store_latest_state(tickets, entry, location, with, [(caller, None)].into());
     }
 }
 

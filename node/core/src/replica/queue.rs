@@ -34,7 +34,7 @@ impl Replica {
             entry.loading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
         match self.queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
-            Some(limit) if entry.loading => self.refuse(caller, location.clone(), limit),
+            Some(limit) if entry.loading => self.refuse_at_limit(caller, location.clone(), limit),
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
                 let done = Done::Read(entry.durable.clone());
@@ -59,21 +59,26 @@ impl Replica {
         let bytes_max = limits.store_bytes_max / QUEUED_SHARE;
         // One key whose read hangs must leave room for the others.
         let is_full = self.queued_bytes > bytes_max || entry.queued_bytes > bytes_max / 2;
-        (is_full && job.foreign_bytes() > 0).then_some(Limit::StoreQueueBytes)
+        (is_full && job.peer_value_bytes() > 0).then_some(Limit::StoreQueueBytes)
     }
 
     pub(super) fn enqueue(&mut self, entry: &mut ActiveKey, caller: Caller, job: Job) {
-        let bytes = job.foreign_bytes();
+        let bytes = job.peer_value_bytes();
         entry.queued_bytes += bytes;
         self.queued_bytes += bytes;
         entry.queue.push_back(caller.operation(), (caller, job));
     }
 
     /// Starts the jobs that have waited for a write of their key to end.
-    pub(super) fn resume(&mut self, tickets: &mut u64, location: Location, entry: Box<ActiveKey>) {
+    pub(super) fn resume_queued_jobs(
+        &mut self,
+        tickets: &mut u64,
+        location: Location,
+        entry: Box<ActiveKey>,
+    ) {
         // The bytes of withdrawn jobs count until the queue starts.
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
-            self.put_back(location, entry);
+            self.keep_active_or_cache(location, entry);
         } else {
             self.run_jobs(tickets, location, entry, None);
         }
@@ -81,7 +86,11 @@ impl Replica {
 
     /// Removes an operation's waiting jobs from the key's queue. Returns false if there are none: they
     /// were already done, or never submitted.
-    pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpHandle) -> bool {
+    pub(crate) fn cancel_queued_jobs(
+        &mut self,
+        location: impl Into<Location>,
+        op: OpHandle,
+    ) -> bool {
         let Some(entry) = self.entries.get_mut(&location.into()) else {
             return false;
         };

@@ -77,7 +77,7 @@ impl Replica {
         ballot.map(|ballot| ballot.round.actor)
     }
 
-    fn votable(&self, entry: &ActiveKey, location: &Location) -> Option<Votable> {
+    fn acceptor_state(&self, entry: &ActiveKey, location: &Location) -> Option<Votable> {
         let (version_set, vote) = match &entry.latest {
             Held::Unreadable => return None,
             Held::Present(stored) if stored.record.suspect => return None,
@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Delays the answer to the caller until this replica's vote is on disk.
-    pub(super) fn vote(
+    pub(super) fn reply_when_vote_durable(
         &mut self,
         location: &Location,
         caller: Caller,
@@ -107,7 +107,7 @@ impl Replica {
         match voted {
             Ok((voted, changed)) => Waits::ForVote(voted, changed),
             Err(why) => {
-                self.refuse_for(caller, location.clone(), why);
+                self.refuse_job(caller, location.clone(), why);
                 Waits::No
             }
         }
@@ -120,7 +120,9 @@ impl Replica {
         location: &Location,
         round: Round,
     ) -> Result<(Voted, bool), Refusal> {
-        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
+        let held = self
+            .acceptor_state(entry, location)
+            .ok_or(Refusal::Unreadable)?;
         if round < held.bound {
             return Ok((Voted::Refused(held.bound), false));
         }
@@ -148,7 +150,9 @@ impl Replica {
         mut incoming: VersionSet,
         base: &Clock,
     ) -> Result<(Voted, bool), Refusal> {
-        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
+        let held = self
+            .acceptor_state(entry, location)
+            .ok_or(Refusal::Unreadable)?;
         let proposed = incoming.ballot().ok_or(Refusal::PreconditionFailed)?;
         if proposed.round < held.bound {
             return Ok((Voted::Refused(held.bound), false));
@@ -181,14 +185,16 @@ impl Replica {
         location: &Location,
         proposal: Proposal,
     ) -> Result<(Done, Waits), Refusal> {
-        let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
+        let held = self
+            .acceptor_state(entry, location)
+            .ok_or(Refusal::Unreadable)?;
         let promised = held.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
         let known = apply::ballot_hashes(&held.version_set);
         let (round, base, n) = match proposal.prepared {
             // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
-            None if self.may_continue(&held, proposal.epoch_min, proposal.above) => {
+            None if self.may_skip_prepare(&held, proposal.epoch_min, proposal.above) => {
                 let ballot = held.version_set.ballot();
                 let n = ballot.map_or(0, |ballot| ballot.n);
                 (held.bound, held.version_set, n)
@@ -248,7 +254,7 @@ impl Replica {
 
     /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
     /// that it holds, and no replica is known to have promised a higher round.
-    fn may_continue(&self, held: &Votable, epoch_min: RingEpoch, above: Option<Round>) -> bool {
+    fn may_skip_prepare(&self, held: &Votable, epoch_min: RingEpoch, above: Option<Round>) -> bool {
         let Some(ballot) = held.version_set.ballot() else {
             return false;
         };
@@ -266,14 +272,14 @@ impl Replica {
 
     /// Stores a strong key's state from a repair or range transfer, if its ballot is above the local
     /// one. It counts as accepted in Paxos only if this replica has promised no higher round.
-    pub(super) fn store_copy(
+    pub(super) fn store_repair_copy(
         &self,
         entry: &mut ActiveKey,
         location: &Location,
         merge: Merge,
     ) -> Waits {
-        let Some(held) = self.votable(entry, location) else {
-            return copy_over_damage(entry, location, merge.incoming);
+        let Some(held) = self.acceptor_state(entry, location) else {
+            return overwrite_damaged_record(entry, location, merge.incoming);
         };
         let ours = held.version_set.ballot();
         let theirs = merge.incoming.ballot();
@@ -302,7 +308,7 @@ impl Replica {
     /// Replaces a strong key's damaged record with the newest state of the other owners. They have all
     /// promised `round`, and so does this replica now: the damaged record may have held a promise that
     /// nobody else knows.
-    pub(super) fn recover(
+    pub(super) fn recover_strong_record(
         &self,
         entry: &mut ActiveKey,
         location: &Location,
@@ -346,7 +352,11 @@ fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
 
 /// Stores a state from repair or transfer over a damaged record. The record stays suspect, so the
 /// replica does not vote on the key until the record is recovered from all other owners.
-fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: VersionSet) -> Waits {
+fn overwrite_damaged_record(
+    entry: &mut ActiveKey,
+    location: &Location,
+    incoming: VersionSet,
+) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForPendingWrites;
     }

@@ -20,7 +20,7 @@ use crate::storage::{Command, Ticket, Write, pieces, trie::leaf_of};
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
     /// batch also has the write `with`. `callers` are answered when it completes.
-    pub(super) fn store(
+    pub(super) fn store_latest_state(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,
@@ -43,11 +43,11 @@ impl Replica {
                 vec![Write::Put { table, key, value }]
             }
             None if location.is_hint() => vec![Write::Delete { table, key }],
-            Some(_) | None => pieces::writes(key, new, entry.on_disk()),
+            Some(_) | None => pieces::writes(key, new, entry.possible_disk_records()),
         };
         entry.damaged = None;
         if matches!(entry.latest, Held::Absent) {
-            self.damages.recovered(location);
+            self.damages.on_recovered(location);
         }
         if !location.is_hint() {
             self.occupancy.insert(&location.key);
@@ -63,7 +63,7 @@ impl Replica {
         let ticket = next_ticket(tickets);
         self.written += 1;
         self.store_bytes += size;
-        self.hints.begun(location, size);
+        self.hints.add_bytes_in_flight(location, size);
         self.commands.push_back(Command::Write { ticket, writes });
         self.tickets
             .insert(ticket, (StoreWork::Key, location.clone(), size));
@@ -104,12 +104,12 @@ impl Replica {
 
     /// Handles a write of the replica that the store has completed.
     pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
-        match self.ended(ticket) {
-            (StoreWork::Lease { uuid, end }, _) => self.lease_stored(uuid, end),
+        match self.release_write_ticket(ticket) {
+            (StoreWork::Lease { uuid, end }, _) => self.on_epoch_lease_stored(uuid, end),
             (StoreWork::Key, location) => {
-                let (mut entry, write) = self.take_write(&location, ticket);
+                let (mut entry, write) = self.take_oldest_write(&location, ticket);
                 let new = write.state;
-                self.hints.written(&location, &new);
+                self.hints.on_written(&location, &new);
                 let old = std::mem::replace(&mut entry.durable, new.clone());
                 self.changes.push_back(RecordChange {
                     location: location.clone(),
@@ -120,7 +120,7 @@ impl Replica {
                     let done = voted.map_or(Done::Stored { durable }, Done::voted);
                     self.done.push_back((caller, location.clone(), done));
                 }
-                self.resume(tickets, location, entry);
+                self.resume_queued_jobs(tickets, location, entry);
             }
         }
     }
@@ -129,25 +129,25 @@ impl Replica {
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
-    pub(crate) fn handle_full(&mut self, tickets: &mut u64, ticket: Ticket) {
+    pub(crate) fn on_disk_full(&mut self, tickets: &mut u64, ticket: Ticket) {
         self.retire_actors();
-        match self.ended(ticket) {
+        match self.release_write_ticket(ticket) {
             (StoreWork::Lease { .. }, _) => self.extending = false,
             (StoreWork::Key, location) => {
-                let (mut entry, refused) = self.take_write(&location, ticket);
+                let (mut entry, refused) = self.take_oldest_write(&location, ticket);
                 if entry.writes.is_empty() {
                     entry.latest = entry.durable.clone();
                 }
                 for (caller, _) in refused.callers {
-                    self.refuse(caller, location.clone(), Limit::DiskFull);
+                    self.refuse_at_limit(caller, location.clone(), Limit::DiskFull);
                 }
-                self.resume(tickets, location, entry);
+                self.resume_queued_jobs(tickets, location, entry);
             }
         }
     }
 
     /// Stops counting a write that the store has completed or refused, and returns what it was for.
-    fn ended(&mut self, ticket: Ticket) -> (StoreWork, Location) {
+    fn release_write_ticket(&mut self, ticket: Ticket) -> (StoreWork, Location) {
         // The head of a feed's log and the build of an index rely on the order across keys.
         assert!(self.last_ended < ticket, "writes complete in order");
         self.last_ended = ticket;
@@ -156,7 +156,7 @@ impl Replica {
             .remove(&ticket)
             .expect("only issued writes complete");
         self.store_bytes -= bytes;
-        self.hints.ended(&location, bytes);
+        self.hints.release_bytes_in_flight(&location, bytes);
         if work == StoreWork::Key
             && !location.is_hint()
             && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
@@ -170,7 +170,7 @@ impl Replica {
     }
 
     /// Takes a key out of the active ones, and its oldest write out of the key.
-    fn take_write(
+    fn take_oldest_write(
         &mut self,
         location: &Location,
         ticket: Ticket,

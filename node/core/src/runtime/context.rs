@@ -131,7 +131,7 @@ impl Shared {
             starting: Vec::new(),
             rng,
         };
-        shared.cx().expect_clocks();
+        shared.cx().update_clock_members();
         Ok(shared)
     }
 
@@ -157,17 +157,18 @@ impl Shared {
 
 impl Cx<'_> {
     /// The client requests in progress.
-    pub(crate) const fn load(&self) -> OpenRequests {
+    pub(crate) const fn open_requests(&self) -> OpenRequests {
         *self.load
     }
 
-    /// Counts a large record that a get has read as part of its request, like [`hold`](Self::hold).
-    pub(crate) fn hold_for(
+    /// Counts a large record that a get has read as part of its request, like
+    /// [`reserve_memory`](Self::reserve_memory).
+    pub(crate) fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
         record: &Stored,
     ) -> Result<(), ErrorBody> {
-        self.hold(origin, record.bytes.len())
+        self.reserve_memory(origin, record.bytes.len())
     }
 
     /// Counts what a get or a query has read as part of its request, until the reply.
@@ -175,7 +176,11 @@ impl Cx<'_> {
     /// # Errors
     ///
     /// If the requests in progress hold too much already. The read must then end with this error.
-    pub(crate) fn hold(&mut self, origin: &mut Origin, size: usize) -> Result<(), ErrorBody> {
+    pub(crate) fn reserve_memory(
+        &mut self,
+        origin: &mut Origin,
+        size: usize,
+    ) -> Result<(), ErrorBody> {
         if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
             && size > self.limits.full_max as usize
         {
@@ -203,12 +208,13 @@ impl Cx<'_> {
                 if let (RequestPace::Urgent(since), Some(asked)) =
                     (pace, RequestKind::of(&response))
                 {
-                    self.governor.observe(asked, self.now.mono.since(since));
+                    self.governor
+                        .record_latency(asked, self.now.mono.since(since));
                 } else if let (RequestPace::Background, Response::Got(got)) = (pace, &mut response)
                 {
-                    got.share = Some(self.governor.lend());
+                    got.share = Some(self.governor.grant_share_to_peer());
                 }
-                *self.load.count(pace) -= 1;
+                *self.load.counter_mut(pace) -= 1;
                 self.load.bytes -= bytes;
                 self.out.push(Output::Reply { id, response });
             }
@@ -257,7 +263,9 @@ impl Cx<'_> {
         let location = location.into();
         let record_key = &location.key;
         if self.replica.is_quarantining() {
-            return self.replica.refuse(caller, location, Limit::Quarantining);
+            return self
+                .replica
+                .refuse_at_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let brings = matches!(
@@ -270,17 +278,20 @@ impl Cx<'_> {
                 | Job::Propose(_)
         );
         if brings && self.cluster.catalogue.is_dropped(record_key.bucket) {
-            return self.replica.refuse(caller, location, Limit::BucketDropped);
+            return self
+                .replica
+                .refuse_at_limit(caller, location, Limit::BucketDropped);
         }
         let current = self.replica.gc_epoch(record_key.token);
         if job.gc_epoch().is_some_and(|read| read < current) {
             let why = Refusal::StaleGcEpoch;
-            return self.replica.refuse_for(caller, location, why);
+            return self.replica.refuse_job(caller, location, why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
         {
-            merge.may_vote = self.may_vote(record_key) && self.is_current(record_key, ballot.round);
+            merge.may_vote =
+                self.may_vote(record_key) && self.is_paxos_round_valid(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
             && let Some(stamp) = merge.incoming.stamp()
             && !self.clock.observe(stamp, self.now)
@@ -292,13 +303,13 @@ impl Cx<'_> {
                 stamp,
             });
         }
-        let tickets = self.out.tickets();
+        let tickets = self.out.ticket_counter();
         self.replica
             .submit(self.limits, tickets, location, caller, job);
     }
 
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.
-    pub(crate) fn unindex(&mut self, key: &RecordKey, entry: Bytes) {
+    pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
         self.submit_for(Caller::Nobody, key, Job::Unindex(entry, indexes.into()));
@@ -306,7 +317,7 @@ impl Cx<'_> {
 
     /// Whether copies on this node may count towards a quorum.
     pub(crate) fn may_acknowledge(&self) -> bool {
-        self.cluster.trusts_copies(self.replica.lifecycle())
+        self.cluster.may_count_for_quorum(self.replica.lifecycle())
     }
 
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
@@ -316,7 +327,7 @@ impl Cx<'_> {
         let is_local = || {
             !self
                 .cluster
-                .holders(record_key)
+                .owners_in_both_rings(record_key)
                 .into_iter()
                 .any(|node| self.cluster.is_in_remote_site(node))
         };
@@ -327,13 +338,13 @@ impl Cx<'_> {
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
-    pub(crate) fn is_current(&self, record_key: &RecordKey, round: Round) -> bool {
+    pub(crate) fn is_paxos_round_valid(&self, record_key: &RecordKey, round: Round) -> bool {
         let token = Token::new(record_key.token);
         self.cluster.config.admits(round.epoch(), token)
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
-    pub(crate) fn has_accepted(&self, record_key: &RecordKey, held: &Held) -> bool {
+    pub(crate) fn counts_as_accepted(&self, record_key: &RecordKey, held: &Held) -> bool {
         let accepted = match held {
             Held::Unreadable => false,
             Held::Absent => true,
@@ -342,8 +353,9 @@ impl Cx<'_> {
                 let accepted = record.vote.is_some_and(|vote| vote.accepted);
                 let ballot = record.version_set.ballot();
                 !record.suspect
-                    && ballot
-                        .is_none_or(|ballot| accepted && self.is_current(record_key, ballot.round))
+                    && ballot.is_none_or(|ballot| {
+                        accepted && self.is_paxos_round_valid(record_key, ballot.round)
+                    })
             }
         };
         accepted && self.may_vote(record_key)
@@ -355,7 +367,7 @@ impl Cx<'_> {
     }
 
     /// The job that moves a record into the quarantine, where only operators see it.
-    pub(crate) const fn quarantine(&self, record: Bytes) -> Job {
+    pub(crate) const fn quarantine_job(&self, record: Bytes) -> Job {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
@@ -381,7 +393,7 @@ impl Cx<'_> {
     }
 
     /// The replicas within reach, in the order to ask them: this node first, slow nodes last.
-    pub(crate) fn by_speed(&self, replicas: &[NodeId]) -> Nodes {
+    pub(crate) fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
         let mut order: Nodes = replicas
             .iter()
             .copied()
@@ -396,7 +408,7 @@ impl Cx<'_> {
                 suspect,
                 draining,
                 self.cluster.is_in_remote_site(*node),
-                self.peers.expected(*node),
+                self.peers.expected_latency(*node),
             )
         });
         order
@@ -404,7 +416,7 @@ impl Cx<'_> {
 
     /// Returns how long to wait for a node before another one is tried.
     pub(crate) fn rpc_timeout(&self, node: NodeId) -> Duration {
-        let limit = self.peers.limit(node, self.limits);
+        let limit = self.peers.replica_timeout(node, self.limits);
         if !self.cluster.is_in_remote_site(node) {
             return limit;
         }
@@ -429,28 +441,28 @@ impl Cx<'_> {
 
     /// Returns the time against which a record's values are checked for expiry. `None` if a value
     /// can expire and the cluster's time is unknown.
-    pub(crate) fn time_for(&self, record: &VersionSet) -> Option<u64> {
+    pub(crate) fn time_for_expiry(&self, record: &VersionSet) -> Option<u64> {
         let is_timeless = || (!record.can_expire()).then_some(0);
         self.cluster_time_ms().or_else(is_timeless)
     }
 
     /// The cluster's time, or else a guess that may be hours off. For labels and pacing only.
     pub(crate) fn guessed_time_ms(&self) -> u64 {
-        self.clock.guess_ms(self.now)
+        self.clock.estimated_time_ms(self.now)
     }
 
     /// A unix time in milliseconds that every correct clock in the cluster has passed. None if the
     /// cluster's time is unknown.
-    pub(crate) fn past_ms(&self) -> Option<u64> {
+    pub(crate) fn time_lower_bound_ms(&self) -> Option<u64> {
         self.clock.certainly_past_ms(self.now)
     }
 
     /// Returns the next timestamp for a last-write-wins write. `Err` says why none can be issued now.
-    pub(crate) fn stamp(&mut self) -> Result<Stamp, Limit> {
-        self.clock.take(self.now)
+    pub(crate) fn next_stamp(&mut self) -> Result<Stamp, Limit> {
+        self.clock.next_stamp(self.now)
     }
 
-    pub(crate) fn send_ring(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
+    pub(crate) fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
         self.out
             .send(to, Class::Control, Message::Ring { id, message });
     }
@@ -458,11 +470,11 @@ impl Cx<'_> {
     /// Sends the current cluster configuration to a peer.
     pub(crate) fn send_config(&mut self, to: NodeId) {
         let bytes = self.cluster.config.to_bytes().into();
-        self.send_ring(to, RpcId(0), RingMessage::ClusterConfig(bytes));
+        self.send_ring_message(to, RpcId(0), RingMessage::ClusterConfig(bytes));
     }
 
     /// Refuses a message that was planned under another configuration.
-    pub(crate) fn refuse_stale(&mut self, to: NodeId, id: RpcId) {
+    pub(crate) fn refuse_stale_epoch(&mut self, to: NodeId, id: RpcId) {
         let message = RingMessage::Stale(self.cluster.config.to_bytes().into());
         self.out
             .send(to, Class::Data, Message::Ring { id, message });

@@ -37,7 +37,7 @@ pub(crate) trait Derived: fmt::Debug {
     fn configure(&mut self, _cx: &Cx<'_>) {}
 
     /// Adds the table's rows to the batch that writes a record. They must be right whichever of the
-    /// [earlier](RecordWrite::earlier) states the disk holds.
+    /// [earlier](RecordWrite::possible_prior_states) states the disk holds.
     fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>);
 
     /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
@@ -107,13 +107,13 @@ impl MaintenanceTask {
 pub(crate) struct MaintenanceSchedule(BTreeMap<usize, MaintenanceTask>);
 
 impl MaintenanceSchedule {
-    /// When [`DerivedTables::timeout`] should be called next.
+    /// When [`DerivedTables::on_timeout`] should be called next.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         let waiting = self.0.values().filter(|task| task.awaits == Awaited::Time);
         waiting.map(|task| task.due).min()
     }
 
-    fn awaits(&self, position: usize) -> Option<Awaited> {
+    fn awaited_by_table(&self, position: usize) -> Option<Awaited> {
         self.0.get(&position).map(|task| task.awaits)
     }
 }
@@ -130,7 +130,10 @@ impl DerivedTables<'_> {
     pub(crate) fn configure(self, cx: &Cx<'_>) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.configure(cx);
-            if matches!(self.schedule.awaits(position), Some(Awaited::Time) | None) {
+            if matches!(
+                self.schedule.awaited_by_table(position),
+                Some(Awaited::Time) | None
+            ) {
                 self.schedule
                     .0
                     .insert(position, MaintenanceTask::at(cx.now.mono));
@@ -139,7 +142,12 @@ impl DerivedTables<'_> {
     }
 
     /// Adds the rows of all tables to a batch of the replica, and counts them against its store queue.
-    pub(crate) fn stage(mut self, cx: &mut Cx<'_>, ticket: Ticket, batch: &mut Vec<Write>) {
+    pub(crate) fn add_rows_to_batch(
+        mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        batch: &mut Vec<Write>,
+    ) {
         let first_row = batch.len();
         for write in cx.replica.record_writes(ticket) {
             for table in &mut self.tables {
@@ -151,7 +159,7 @@ impl DerivedTables<'_> {
     }
 
     /// Passes on the end of the oldest staged write. `change` is `None` if a full disk has refused it.
-    pub(crate) fn finished(self, cx: &Cx<'_>, change: Option<&RecordChange>) {
+    pub(crate) fn on_write_finished(self, cx: &Cx<'_>, change: Option<&RecordChange>) {
         for table in self.tables {
             table.finished(cx, change);
         }
@@ -161,7 +169,10 @@ impl DerivedTables<'_> {
     pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: Loss) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
-            if !matches!(self.schedule.awaits(position), Some(Awaited::Write(_))) {
+            if !matches!(
+                self.schedule.awaited_by_table(position),
+                Some(Awaited::Write(_))
+            ) {
                 self.schedule
                     .0
                     .insert(position, MaintenanceTask::at(cx.now.mono));
@@ -179,27 +190,33 @@ impl DerivedTables<'_> {
     }
 
     /// Runs the maintenance that is due.
-    pub(crate) fn timeout(self, cx: &mut Cx<'_>) {
-        self.resume(cx, Trigger::Due, Awaited::Time);
+    pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
+        self.resume_maintenance(cx, Trigger::Due, Awaited::Time);
     }
 
     /// Passes a page to the table that has requested it.
-    pub(crate) fn scanned(self, cx: &mut Cx<'_>, ticket: Ticket, page: ScanResult<'_>, more: bool) {
-        self.resume(cx, Trigger::Scanned { page, more }, Awaited::Scan(ticket));
+    pub(crate) fn on_page_scanned(
+        self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        page: ScanResult<'_>,
+        more: bool,
+    ) {
+        self.resume_maintenance(cx, Trigger::Scanned { page, more }, Awaited::Scan(ticket));
     }
 
     /// Tells a table that the store has applied its batch.
-    pub(crate) fn written(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume(cx, Trigger::Written, Awaited::Write(ticket));
+    pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, ticket: Ticket) {
+        self.resume_maintenance(cx, Trigger::Written, Awaited::Write(ticket));
     }
 
     /// Tells a table that a full disk has refused its batch.
-    pub(crate) fn refused(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume(cx, Trigger::Refused, Awaited::Write(ticket));
+    pub(crate) fn on_batch_refused(self, cx: &mut Cx<'_>, ticket: Ticket) {
+        self.resume_maintenance(cx, Trigger::Refused, Awaited::Write(ticket));
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
-    fn resume(self, cx: &mut Cx<'_>, trigger: Trigger<'_>, arrived: Awaited) {
+    fn resume_maintenance(self, cx: &mut Cx<'_>, trigger: Trigger<'_>, arrived: Awaited) {
         let now = cx.now.mono;
         for (position, table) in self.tables.into_iter().enumerate() {
             let Some(task) = self
@@ -215,7 +232,7 @@ impl DerivedTables<'_> {
                 Awaited::Time => now,
                 Awaited::Scan(_) | Awaited::Write(_) => task.due,
             };
-            match step(table, cx, trigger, began) {
+            match run_maintenance_step(table, cx, trigger, began) {
                 Some(next) => self.schedule.0.insert(position, next),
                 None => self.schedule.0.remove(&position),
             };
@@ -224,7 +241,7 @@ impl DerivedTables<'_> {
 }
 
 /// Runs one step of a table's maintenance, and starts what it asks for.
-fn step(
+fn run_maintenance_step(
     table: &mut dyn Derived,
     cx: &mut Cx<'_>,
     trigger: Trigger<'_>,
@@ -238,7 +255,7 @@ fn step(
     let awaiting = |awaits| Some(MaintenanceTask { awaits, due: began });
     match table.maintain(cx, trigger, now.since(began)) {
         Maintenance::Scan(table, bounds) => {
-            let ticket = cx.out.ticket();
+            let ticket = cx.out.new_ticket();
             cx.out.scan(
                 Purpose::Derived,
                 Command::Scan {
@@ -249,9 +266,11 @@ fn step(
             );
             awaiting(Awaited::Scan(ticket))
         }
-        Maintenance::Write(batch) if batch.is_empty() => step(table, cx, Trigger::Written, began),
+        Maintenance::Write(batch) if batch.is_empty() => {
+            run_maintenance_step(table, cx, Trigger::Written, began)
+        }
         Maintenance::Write(batch) => {
-            let ticket = cx.out.next_ticket();
+            let ticket = cx.out.peek_ticket();
             cx.out.persist(batch, Continuation::Derived);
             awaiting(Awaited::Write(ticket))
         }

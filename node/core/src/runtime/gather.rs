@@ -51,17 +51,17 @@ impl<C: Call, A> Gather<C, A> {
     /// Returns a first round in which nobody is asked. Replies go to `operation`.
     pub(crate) const fn new(operation: OpHandle) -> Self {
         Self {
-            id: operation.rpc(),
+            id: operation.first_rpc_id(),
             nodes: BTreeMap::new(),
             timer: None,
         }
     }
 
     /// Returns a second `Gather` for an operation that makes two kinds of calls at once. Its ids differ from
-    /// the first one's, so [`owns`](Self::owns) tells their replies apart.
+    /// the first one's, so [`is_current_rpc`](Self::is_current_rpc) tells their replies apart.
     pub(crate) fn secondary(operation: OpHandle) -> Self {
         Self {
-            id: operation.rpc().farthest_round(),
+            id: operation.first_rpc_id().farthest_round(),
             ..Self::new(operation)
         }
     }
@@ -77,7 +77,7 @@ impl<C: Call, A> Gather<C, A> {
     /// reply to that request may still be accepted, since both are of one round.
     pub(crate) fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, call: C) {
         self.send(cx, node, &call);
-        self.expect(cx, node, call);
+        self.mark_pending(cx, node, call);
     }
 
     /// Sends the same request to each of the nodes.
@@ -95,7 +95,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Like [`ask`](Self::ask) for a node that was asked in another way. `call` is sent only as a repetition.
-    pub(crate) fn expect(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
+    pub(crate) fn mark_pending(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
         let since = cx.now.mono;
         self.nodes
             .insert(node, Progress::Pending(Pending { call, since }));
@@ -110,11 +110,13 @@ impl<C: Call, A> Gather<C, A> {
     /// until its answer is [recorded](Self::record).
     pub(crate) fn accept(&self, cx: &mut Cx<'_>, reply: Reply) -> Option<(NodeId, C::Reply)> {
         let from = reply.from;
-        let pending = self.request(from).filter(|_| self.owns(reply.id))?;
+        let pending = self
+            .pending_request(from)
+            .filter(|_| self.is_current_rpc(reply.id))?;
         if matches!(reply.body, ReplyBody::Stale) {
             self.send(cx, from, &pending.call);
         }
-        Some((from, reply.of::<C>()?))
+        Some((from, reply.into_reply_to::<C>()?))
     }
 
     /// Sets a node's answer. The node need not have been asked: the local replica answers without a message.
@@ -128,7 +130,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the timer's current pause; zero without a timer.
-    pub(crate) fn pause(&self) -> Duration {
+    pub(crate) fn resend_interval(&self) -> Duration {
         self.timer.map_or(Duration::ZERO, |timer| timer.pause())
     }
 
@@ -144,7 +146,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns true if the timer is due, and then sets it again with backoff.
-    pub(crate) fn tick(&mut self, cx: &Cx<'_>) -> bool {
+    pub(crate) fn back_off_if_due(&mut self, cx: &Cx<'_>) -> bool {
         let now = cx.now.mono;
         let Some(timer) = self.timer.as_mut().filter(|timer| timer.is_due(now)) else {
             return false;
@@ -155,27 +157,27 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Sends each pending node its request again.
     pub(crate) fn resend(&self, cx: &mut Cx<'_>) {
-        for (node, pending) in self.requests() {
+        for (node, pending) in self.pending_requests() {
             self.send(cx, node, &pending.call);
         }
     }
 
     /// Sends one node its request again, if it is pending.
     pub(crate) fn resend_to(&self, cx: &mut Cx<'_>, node: NodeId) {
-        if let Some(pending) = self.request(node) {
+        if let Some(pending) = self.pending_request(node) {
             self.send(cx, node, &pending.call);
         }
     }
 
     /// Handles a timeout of the operation: [resends](Self::resend) if the timer is due.
     pub(crate) fn resend_if_due(&mut self, cx: &mut Cx<'_>) {
-        if self.tick(cx) {
+        if self.back_off_if_due(cx) {
             self.resend(cx);
         }
     }
 
     /// True if `id` is that of the current round.
-    pub(crate) fn owns(&self, id: RpcId) -> bool {
+    pub(crate) fn is_current_rpc(&self, id: RpcId) -> bool {
         id == self.id
     }
 
@@ -189,7 +191,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// True if the nodes that have answered meet the quorum.
-    pub(crate) fn meets(&self, quorum: &Quorum) -> bool {
+    pub(crate) fn meets_quorum(&self, quorum: &Quorum) -> bool {
         quorum.is_met(|node| self.has_answered(node))
     }
 
@@ -205,11 +207,11 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Returns the nodes that were asked, and have not answered.
     pub(crate) fn pending(&self) -> impl Iterator<Item = NodeId> {
-        self.requests().map(|(node, _)| node)
+        self.pending_requests().map(|(node, _)| node)
     }
 
     /// Returns the request to a node, if that node is pending.
-    pub(crate) fn request(&self, node: NodeId) -> Option<&Pending<C>> {
+    pub(crate) fn pending_request(&self, node: NodeId) -> Option<&Pending<C>> {
         match self.nodes.get(&node)? {
             Progress::Pending(pending) => Some(pending),
             Progress::Answered(_) => None,
@@ -217,7 +219,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the pending nodes with their requests.
-    pub(crate) fn requests(&self) -> impl Iterator<Item = (NodeId, &Pending<C>)> {
+    pub(crate) fn pending_requests(&self) -> impl Iterator<Item = (NodeId, &Pending<C>)> {
         self.nodes
             .iter()
             .filter_map(|(node, progress)| match progress {
@@ -256,7 +258,7 @@ impl<C: Call, A> Gather<C, A> {
 
 impl<C: Call> Gather<C> {
     /// [Accepts](Self::accept) a reply, and records it as it is.
-    pub(crate) fn collect(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+    pub(crate) fn record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if let Some((from, answer)) = self.accept(cx, reply) {
             self.record(from, answer);
         }

@@ -134,12 +134,12 @@ impl Default for Governor {
 
 impl Governor {
     /// Records the latency of a client's request.
-    pub(crate) fn observe(&mut self, asked: RequestKind, took: Duration) {
+    pub(crate) fn record_latency(&mut self, asked: RequestKind, took: Duration) {
         self.asked[asked as usize].observe(took);
     }
 
     /// Records the round trip to the farthest member.
-    pub(crate) const fn set_distance(&mut self, round_trip: Duration) {
+    pub(crate) const fn set_max_round_trip(&mut self, round_trip: Duration) {
         self.distance = round_trip;
     }
 
@@ -158,13 +158,13 @@ impl Governor {
         };
         let mut any = false;
         for asked in &mut self.asked {
-            any |= asked.close(self.paused > AFTERMATH, self.distance * REQUEST_ROUND_TRIPS);
+            any |= asked.close_window(self.paused > AFTERMATH, self.distance * REQUEST_ROUND_TRIPS);
         }
         self.idle = if any { 0 } else { self.idle.saturating_add(1) };
         let crowded = max < 4 * in_flight;
         if !crowded && self.idle >= IDLE {
             self.share = SHARE_ALL;
-        } else if crowded || self.asked.iter().any(RequestLatency::is_disturbed) {
+        } else if crowded || self.asked.iter().any(RequestLatency::is_still_slow) {
             self.share = (self.share / 2).max(SHARE_LEAST);
         } else if !self.asked.iter().any(RequestLatency::is_slow) {
             self.share = (self.share + SHARE_STEP).min(SHARE_ALL / 2);
@@ -174,7 +174,7 @@ impl Governor {
 
     /// How long all background jobs must pause from now on, so that latency can be measured; zero if no
     /// such pause is due.
-    fn silence(&self) -> Duration {
+    fn measurement_pause(&self) -> Duration {
         let window = self.windows % ROUND;
         let left = match window {
             _ if self.share == SHARE_ALL => 0,
@@ -186,7 +186,7 @@ impl Governor {
     }
 
     /// The share of the time that background work may take, in thousandths.
-    pub(crate) const fn share(&self) -> u32 {
+    pub(crate) const fn background_share(&self) -> u32 {
         self.share
     }
 
@@ -200,9 +200,9 @@ impl Governor {
 
     /// Returns the share of time, in thousandths, that another node's background job may use on
     /// this node. Call it after each step of that job.
-    pub(crate) fn lend(&mut self) -> u32 {
+    pub(crate) fn grant_share_to_peer(&mut self) -> u32 {
         self.worked = true;
-        if self.silence().is_zero() {
+        if self.measurement_pause().is_zero() {
             self.share
         } else {
             SHARE_LEAST
@@ -210,35 +210,41 @@ impl Governor {
     }
 
     /// Returns how long a background job must pause after a step of this duration.
-    pub(crate) fn pause_for(&mut self, work: Work, step: Duration) -> Duration {
-        self.pause_with(work, step, SHARE_ALL)
+    pub(crate) fn pause_after_step(&mut self, work: Work, step: Duration) -> Duration {
+        self.pause_after_peer_step(work, step, SHARE_ALL)
     }
 
-    /// Returns the pause after a step, like [`pause_for`](Self::pause_for), for a background job that also
-    /// loads another node. `lent` is the share of time that the other node grants, in thousandths.
-    pub(crate) fn pause_with(&mut self, work: Work, step: Duration, lent: u32) -> Duration {
+    /// Returns the pause after a step, like [`pause_after_step`](Self::pause_after_step), for a background
+    /// job that also loads another node. `lent` is the share of time that the other node grants, in
+    /// thousandths.
+    pub(crate) fn pause_after_peer_step(
+        &mut self,
+        work: Work,
+        step: Duration,
+        lent: u32,
+    ) -> Duration {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
         *spent = spent.saturating_add(us);
-        let own = self.pause(step);
-        own.max(pause_at(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
+        let own = self.untracked_pause(step);
+        own.max(pause_at_share(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
     }
 
     /// The total time that each job has worked.
-    pub(crate) fn spent(&self) -> [(&'static str, Duration); WORKS.len()] {
+    pub(crate) fn time_spent_by_job(&self) -> [(&'static str, Duration); WORKS.len()] {
         let micros = self.spent_us.map(Duration::from_micros);
         std::array::from_fn(|at| (WORKS[at], micros[at]))
     }
 
     /// Returns how long to pause after a background step of this duration, without adding it to any
     /// job's total.
-    pub(crate) fn pause(&mut self, step: Duration) -> Duration {
+    pub(crate) fn untracked_pause(&mut self, step: Duration) -> Duration {
         self.worked = true;
-        pause_at(self.share, step).max(self.silence())
+        pause_at_share(self.share, step).max(self.measurement_pause())
     }
 }
 
-fn pause_at(share: u32, step: Duration) -> Duration {
+fn pause_at_share(share: u32, step: Duration) -> Duration {
     let pause = step * (SHARE_ALL - share) / share;
     pause.min(PAUSE_MAX)
 }
@@ -258,28 +264,31 @@ mod tests {
     fn slow_requests_shrink_the_share_and_quiet_gives_it_back() {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
-        assert_eq!(governor.pause(Duration::from_millis(10)), Duration::ZERO);
+        assert_eq!(
+            governor.untracked_pause(Duration::from_millis(10)),
+            Duration::ZERO
+        );
         for window in 1..=10 {
             for _ in 0..100 {
-                governor.observe(RequestKind::Put, Duration::from_millis(2));
+                governor.record_latency(RequestKind::Put, Duration::from_millis(2));
             }
             governor.tick(after(window * 200), 1, 100);
         }
-        assert_eq!(governor.share(), SHARE_ALL / 2);
+        assert_eq!(governor.background_share(), SHARE_ALL / 2);
         for window in 11..=13 {
             for _ in 0..100 {
-                governor.observe(RequestKind::Put, Duration::from_millis(300));
+                governor.record_latency(RequestKind::Put, Duration::from_millis(300));
             }
             governor.tick(after(window * 200), 1, 100);
         }
-        let busy = governor.share();
+        let busy = governor.background_share();
         assert!(busy < SHARE_ALL / 4, "{busy}");
-        assert!(Duration::from_millis(30) < governor.pause(Duration::from_millis(10)));
+        assert!(Duration::from_millis(30) < governor.untracked_pause(Duration::from_millis(10)));
         for window in 14..14 + u64::from(IDLE) {
-            assert!(governor.share() < SHARE_ALL);
+            assert!(governor.background_share() < SHARE_ALL);
             governor.tick(after(window * 200), 0, 100);
         }
-        assert_eq!(governor.share(), SHARE_ALL);
+        assert_eq!(governor.background_share(), SHARE_ALL);
     }
 
     #[test]
@@ -297,9 +306,9 @@ mod tests {
     #[test]
     fn what_each_job_takes_is_told() {
         let mut governor = Governor::default();
-        governor.pause_for(Work::Scrub, Duration::from_millis(3));
-        governor.pause_for(Work::Scrub, Duration::from_millis(4));
-        let spent = governor.spent();
+        governor.pause_after_step(Work::Scrub, Duration::from_millis(3));
+        governor.pause_after_step(Work::Scrub, Duration::from_millis(4));
+        let spent = governor.time_spent_by_job();
         assert_eq!(spent[1], ("scrub", Duration::from_millis(7)));
         assert_eq!(spent[3], ("transfer", Duration::ZERO));
     }
@@ -310,8 +319,8 @@ mod tests {
         for window in 0..50 {
             governor.tick(after(window * 200), 90, 100);
         }
-        assert_eq!(governor.share(), SHARE_LEAST);
-        assert!(governor.pause(Duration::from_mins(1)) <= PAUSE_MAX);
+        assert_eq!(governor.background_share(), SHARE_LEAST);
+        assert!(governor.untracked_pause(Duration::from_mins(1)) <= PAUSE_MAX);
     }
 
     /// Simulates a node with an endless background job. Requests take `base` without the job; while
@@ -335,7 +344,7 @@ mod tests {
                 let noise = 0.7 + 0.6 * rng.random::<f64>();
                 let harm = if works { 1.0 + harm } else { 1.0 };
                 let took = Duration::from_micros(base).mul_f64(noise * harm);
-                governor.observe(RequestKind::Get, took);
+                governor.record_latency(RequestKind::Get, took);
                 if checked {
                     sum += took.as_secs_f64() * 1e6;
                     requests += 1.0;
@@ -345,7 +354,7 @@ mod tests {
                 worked += 1.0;
             }
             if ms + 1 == ends {
-                begins = ends + millis(governor.pause(Duration::from_millis(20)));
+                begins = ends + millis(governor.untracked_pause(Duration::from_millis(20)));
             }
             governor.tick(after(ms), 1, 100);
         }
@@ -378,15 +387,15 @@ mod tests {
             for window in 0..count {
                 at += 200;
                 for _ in 0..50 {
-                    governor.observe(RequestKind::Put, Duration::from_millis(ms));
+                    governor.record_latency(RequestKind::Put, Duration::from_millis(ms));
                 }
                 // At the minimum share of time, the job pauses for longer than a measurement window.
-                if window % 10 == 0 || governor.share() > SHARE_LEAST {
-                    governor.pause(Duration::from_millis(30));
+                if window % 10 == 0 || governor.background_share() > SHARE_LEAST {
+                    governor.untracked_pause(Duration::from_millis(30));
                 }
                 governor.tick(after(at), 1, 100);
             }
-            governor.share()
+            governor.background_share()
         };
         assert_eq!(windows(&mut governor, 64, 5), SHARE_ALL / 2);
         assert_eq!(windows(&mut governor, 5, 40), SHARE_LEAST);
@@ -396,19 +405,19 @@ mod tests {
     #[test]
     fn round_trips_are_no_load_but_what_comes_on_top_of_them_is() {
         let mut governor = Governor::default();
-        governor.set_distance(Duration::from_millis(40));
+        governor.set_max_round_trip(Duration::from_millis(40));
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
             for window in windows {
                 for round_trips in 0..=3 {
-                    governor.observe(
+                    governor.record_latency(
                         RequestKind::Put,
                         Duration::from_millis(40 * round_trips + ms),
                     );
                 }
-                governor.pause(Duration::from_millis(1));
+                governor.untracked_pause(Duration::from_millis(1));
                 governor.tick(after(window * 200), 1, 100);
             }
-            governor.share()
+            governor.background_share()
         };
         assert_eq!(share_after(0..50, 5), SHARE_ALL / 2);
         assert_eq!(share_after(50..70, 100), SHARE_LEAST);
@@ -419,11 +428,11 @@ mod tests {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
         let step = Duration::from_millis(10);
-        let pause = governor.pause_with(Work::Transfer, step, SHARE_ALL);
+        let pause = governor.pause_after_peer_step(Work::Transfer, step, SHARE_ALL);
         assert_eq!(pause, Duration::ZERO);
-        let pause = governor.pause_with(Work::Transfer, step, SHARE_ALL / 2);
+        let pause = governor.pause_after_peer_step(Work::Transfer, step, SHARE_ALL / 2);
         assert_eq!(pause, step);
-        let pause = governor.pause_with(Work::Transfer, step, 0);
+        let pause = governor.pause_after_peer_step(Work::Transfer, step, 0);
         assert!(pause <= PAUSE_MAX && 40 * step < pause);
     }
 }

@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 pub(crate) use super::{
     context::Operation,
-    step::{Claim, Flow, Input, Reply, ReplyBody, Slots, Tags, cancelled},
+    step::{Claim, Flow, Input, Reply, ReplyBody, Slots, Tags, cancelled_error},
 };
 use crate::{
     effect::{api::RequestId, notice::Notice},
@@ -64,12 +64,12 @@ pub(crate) struct Operations {
 
 impl Operations {
     /// Adds an operation. Unlike after [`Cx::spawn`], it can be looked up at once.
-    pub(crate) fn run(&mut self, handle: OpHandle, operation: impl Operation) {
+    pub(crate) fn register(&mut self, handle: OpHandle, operation: impl Operation) {
         self.insert(handle, Box::new(operation));
     }
 
     /// Adds the operations that were started with [`Cx::spawn`].
-    pub(crate) fn run_spawned(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn register_spawned(&mut self, cx: &mut Cx<'_>) {
         while let Some((handle, operation)) = cx.starting.pop() {
             self.insert(handle, operation);
         }
@@ -119,7 +119,7 @@ impl Operations {
     }
 
     /// Removes an operation, or sets its next timeout.
-    pub(crate) fn settle(&mut self, handle: OpHandle, flow: Flow) {
+    pub(crate) fn reschedule_or_remove(&mut self, handle: OpHandle, flow: Flow) {
         let Flow::Until(timeout) = flow else {
             return self.remove(handle);
         };
@@ -134,7 +134,7 @@ impl Operations {
 
     /// Gives an input to an operation, unless that has ended.
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
-        self.run_spawned(cx);
+        self.register_spawned(cx);
         let Some(running) = self.running.get_mut(&handle) else {
             return;
         };
@@ -143,23 +143,29 @@ impl Operations {
         if is_timeout && let Flow::Until(next) = &mut flow {
             *next = (*next).max(cx.now.mono + TIMEOUT_INTERVAL_MIN);
         }
-        self.settle(handle, flow);
+        self.reschedule_or_remove(handle, flow);
     }
 
     /// Passes a node's reply to the operation that has sent the request `id`.
-    pub(crate) fn reply(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, message: Message) {
+    pub(crate) fn deliver_reply(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        message: Message,
+    ) {
         let body = ReplyBody::Message(message);
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
     }
 
     /// Tells an operation that a node has refused the request `id` as [stale](ReplyBody::Stale).
-    pub(crate) fn stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
+    pub(crate) fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
         let body = ReplyBody::Stale;
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
     }
 
     /// Passes the result of local work to an operation.
-    pub(crate) fn notice(&mut self, cx: &mut Cx<'_>, handle: OpHandle, notice: Notice) {
+    pub(crate) fn deliver_notice(&mut self, cx: &mut Cx<'_>, handle: OpHandle, notice: Notice) {
         self.step(cx, handle, Input::Notice(notice));
     }
 
@@ -169,7 +175,7 @@ impl Operations {
     }
 
     /// Wakes every operation that is due.
-    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn wake_due(&mut self, cx: &mut Cx<'_>) {
         while let Some(&(timeout, handle)) = self.by_timeout.first()
             && timeout <= cx.now.mono
         {
@@ -190,16 +196,16 @@ impl Operations {
     }
 
     /// Tells every operation that the cluster configuration has changed.
-    pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
-        self.run_spawned(cx);
+    pub(crate) fn on_config_changed(&mut self, cx: &mut Cx<'_>) {
+        self.register_spawned(cx);
         for handle in self.running.keys().copied().collect::<Vec<_>>() {
             self.step(cx, handle, Input::Replan);
         }
     }
 
     /// Tells the operations that hold records of `slot` that its GC epoch has risen.
-    pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
-        self.run_spawned(cx);
+    pub(crate) fn on_gc_epoch_raised(&mut self, cx: &mut Cx<'_>, slot: u8) {
+        self.register_spawned(cx);
         let mut handles = BTreeSet::new();
         for of_kind in self.by_kind.values() {
             handles.extend(lookup(of_kind, Slots::One(slot)));
@@ -210,7 +216,8 @@ impl Operations {
         }
     }
 
-    /// Returns an operation, if it is of type `O`. Call [`settle`](Self::settle) if its timeout changes.
+    /// Returns an operation, if it is of type `O`. Call
+    /// [`reschedule_or_remove`](Self::reschedule_or_remove) if its timeout changes.
     pub(crate) fn get<O: Operation>(&mut self, handle: OpHandle) -> Option<&mut O> {
         let running = self.running.get_mut(&handle)?;
         let any: &mut dyn Any = &mut *running.operation;
@@ -218,7 +225,7 @@ impl Operations {
     }
 
     /// Returns all operations of type `O`, the oldest first.
-    pub(crate) fn of_kind<O: Operation>(&self) -> BTreeSet<OpHandle> {
+    pub(crate) fn handles_of_type<O: Operation>(&self) -> BTreeSet<OpHandle> {
         let entries = self.by_kind.get(&TypeId::of::<O>()).into_iter().flatten();
         entries.map(|(_, handle)| *handle).collect()
     }
@@ -244,7 +251,7 @@ impl Operations {
     }
 
     /// Returns how many operations serve the clients of other nodes.
-    pub(crate) const fn forwarded(&self) -> usize {
+    pub(crate) const fn forwarded_count(&self) -> usize {
         self.forwarded
     }
 }

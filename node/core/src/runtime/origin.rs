@@ -47,12 +47,12 @@ pub(crate) struct OpenRequests {
 impl OpenRequests {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
     pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, pace: RequestPace) -> Origin {
-        *self.count(pace) += 1;
+        *self.counter_mut(pace) += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, pace }
     }
 
-    pub(super) const fn count(&mut self, pace: RequestPace) -> &mut usize {
+    pub(super) const fn counter_mut(&mut self, pace: RequestPace) -> &mut usize {
         match pace {
             RequestPace::Urgent(_) | RequestPace::Background => &mut self.requests,
             RequestPace::Waiting => &mut self.waiters,

@@ -108,7 +108,7 @@ impl Repairs {
             );
             return;
         }
-        let rpc = out.new_handle().rpc();
+        let rpc = out.new_handle().first_rpc_id();
         let mut waiting = BTreeSet::new();
         let mut version_set = merged.clone();
         let mut bytes = bytes.clone();
@@ -145,12 +145,12 @@ impl Repairs {
             replica,
             blocking: waiter.is_some(),
         });
-        let message = cluster.replicate(record_key, rpc, &bytes, gc_epoch);
+        let message = cluster.replicate_message(record_key, rpc, &bytes, gc_epoch);
         out.send(replica, Class::Data, message);
     }
 
     /// Handles a replica's verdict on a repair. False if `id` belongs to no repair in progress.
-    pub(crate) fn answered(
+    pub(crate) fn on_verdict(
         &mut self,
         out: &mut Outbox,
         from: NodeId,
@@ -188,8 +188,8 @@ impl Repairs {
         let Some(record_key) = self.rpcs.get(&(to, rpc)).cloned() else {
             return false;
         };
-        if !cluster.belongs_to(to, &record_key) {
-            return self.answered(
+        if !cluster.is_owned_by(to, &record_key) {
+            return self.on_verdict(
                 out,
                 to,
                 rpc,
@@ -202,7 +202,7 @@ impl Repairs {
             let record = Record::of(repair.version_set.clone());
             let gc_epoch = repair.gc_epoch;
             let bytes = format::encode(&record_key, &record);
-            let message = cluster.replicate(&record_key, rpc, &bytes, gc_epoch);
+            let message = cluster.replicate_message(&record_key, rpc, &bytes, gc_epoch);
             out.send(to, Class::Data, message);
         }
         true
@@ -219,7 +219,7 @@ impl Repairs {
     }
 
     /// Removes an operation from the waiters of all repairs of its key.
-    pub(crate) fn stop_waiting(&mut self, key: &RecordKey, op: OpHandle) {
+    pub(crate) fn remove_waiter(&mut self, key: &RecordKey, op: OpHandle) {
         let repairs = self.running.range_mut((key.clone(), NodeId::new(0))..);
         for (_, repair) in repairs.take_while(|((other, _), _)| other == key) {
             repair.waiting.remove(&op);
@@ -228,7 +228,7 @@ impl Repairs {
 
     /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
     /// These repairs may carry deleted values.
-    pub(crate) fn forget(&mut self, slot: u8) {
+    pub(crate) fn cancel_in_slot(&mut self, slot: u8) {
         let first = RecordKey::first(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));
         let repairs = self.running.range((first, NodeId::new(0))..);
         let old = repairs.take_while(|((key, _), _)| slot_of(key.token) == slot);

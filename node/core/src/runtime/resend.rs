@@ -8,7 +8,7 @@ use quorate_gossip::Instant;
 ///
 /// The caller [`start`](Self::start)s the timer with the first attempt, and calls
 /// [`back_off`](Self::back_off) with each repetition. A caller that adds jitter computes the
-/// instant from [`double`](Self::double), and sets it with [`set_due`](Self::set_due).
+/// instant from [`double_pause`](Self::double_pause), and sets it with [`set_due`](Self::set_due).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Resend {
     first: Duration,
@@ -32,16 +32,16 @@ impl Resend {
 
     /// Returns a timer whose pause does not grow.
     pub(crate) const fn every(pause: Duration) -> Self {
-        Self::new(pause).at_most(pause)
+        Self::new(pause).with_max_pause(pause)
     }
 
     /// Sets the shortest pause after a repetition. The first pause may be shorter.
-    pub(crate) const fn at_least(self, floor: Duration) -> Self {
+    pub(crate) const fn with_min_pause(self, floor: Duration) -> Self {
         Self { floor, ..self }
     }
 
     /// Sets the longest pause after a repetition. An operation with a deadline needs no ceiling.
-    pub(crate) const fn at_most(self, ceiling: Duration) -> Self {
+    pub(crate) const fn with_max_pause(self, ceiling: Duration) -> Self {
         Self { ceiling, ..self }
     }
 
@@ -52,11 +52,11 @@ impl Resend {
 
     /// Doubles the pause, and makes the timer due after it.
     pub(crate) fn back_off(&mut self, now: Instant) {
-        self.due = now + self.double();
+        self.due = now + self.double_pause();
     }
 
     /// Doubles the pause and returns it. Does not change when the timer is due.
-    pub(crate) fn double(&mut self) -> Duration {
+    pub(crate) fn double_pause(&mut self) -> Duration {
         let doubled = self.pause.saturating_mul(2);
         self.pause = doubled.max(self.floor).min(self.ceiling);
         self.pause
@@ -112,7 +112,9 @@ mod tests {
     fn the_pause_doubles_between_its_floor_and_its_ceiling() {
         let mut free = Resend::new(ms(3));
         assert_eq!(pauses(&mut free), [3, 6, 12, 24, 48]);
-        let mut bounded = Resend::new(ms(3)).at_least(ms(20)).at_most(ms(50));
+        let mut bounded = Resend::new(ms(3))
+            .with_min_pause(ms(20))
+            .with_max_pause(ms(50));
         assert_eq!(pauses(&mut bounded), [3, 20, 40, 50, 50]);
     }
 

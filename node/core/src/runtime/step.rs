@@ -57,7 +57,7 @@ pub(crate) enum ReplyBody {
 
 impl Reply {
     /// Returns the content, if this is the reply to a call of type `C`.
-    pub(crate) fn of<C: Call>(self) -> Option<C::Reply> {
+    pub(crate) fn into_reply_to<C: Call>(self) -> Option<C::Reply> {
         match self.body {
             ReplyBody::Message(message) => C::reply(message),
             ReplyBody::Stale => None,
@@ -129,7 +129,7 @@ pub(crate) enum Claim {
 }
 
 /// Returns the error with which a read answers [`Input::Cancel`].
-pub(crate) fn cancelled() -> ErrorBody {
+pub(crate) fn cancelled_error() -> ErrorBody {
     ErrorBody::new(
         ErrorCode::Unavailable,
         "the request was cancelled by its client",

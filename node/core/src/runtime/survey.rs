@@ -51,7 +51,7 @@ struct Survey<C: Call> {
 impl<C: Call> Operation for Survey<C> {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.answers.collect(cx, reply),
+            Input::Reply(reply) => self.answers.record_reply(cx, reply),
             Input::Timeout => {}
             Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {
                 return self.wait();

@@ -45,7 +45,7 @@ impl Wakeups {
     }
 
     /// Gives a free permit to the first operation in the queue, and returns that operation.
-    pub(crate) fn poll_granted(&mut self, now: Instant, max: usize) -> Option<OpHandle> {
+    pub(crate) fn grant_next_permit(&mut self, now: Instant, max: usize) -> Option<OpHandle> {
         while self.awake.len() < max {
             let key = self.order.pop_front()?;
             if self.queued.remove(&key) {
@@ -57,7 +57,7 @@ impl Wakeups {
     }
 
     /// Revokes old permits. Their holders go on without one.
-    pub(crate) fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire_permits(&mut self, now: Instant) {
         self.awake.retain(|_, since| now < *since + PERMIT_TIME);
     }
 }

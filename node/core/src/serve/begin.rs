@@ -24,35 +24,35 @@ use crate::{
         },
         range::{listing::ListingOp, query::QueryOp},
         strong,
-        validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, validate},
+        validate::{Arrival, EventualWrite, ValidWrite, invalid, resolve_key, validate},
     },
 };
 
 /// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
 pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
-    let (bytes, _) = size(request);
+    let (bytes, _) = size_and_error_suffix(request);
     let refuses = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
     };
-    let drained = refuses(cx.cluster.drained) && is_data(request);
+    let drained = refuses(cx.cluster.drained) && is_data_request(request);
     if failed || drained || refuses(cx.cluster.stopping) {
         return Err(Limit::Draining);
     }
-    let waits = pace(cx, request) == RequestPace::Waiting;
-    if waits && cx.load().waiters >= cx.limits.waiters_max {
+    let waits = classify_pace(cx, request) == RequestPace::Waiting;
+    if waits && cx.open_requests().waiters >= cx.limits.waiters_max {
         return Err(Limit::Waiters);
     }
-    if !waits && cx.load().requests >= cx.limits.requests_max {
+    if !waits && cx.open_requests().requests >= cx.limits.requests_max {
         return Err(Limit::RequestsInFlight);
     }
-    if is_data(request) && cx.load().bytes + bytes > cx.limits.request_bytes_max {
+    if is_data_request(request) && cx.open_requests().bytes + bytes > cx.limits.request_bytes_max {
         return Err(Limit::RequestBytesInFlight);
     }
     Ok(bytes)
 }
 
 /// Returns what the duration of a request that arrives now says about the load.
-pub(crate) const fn pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
+pub(crate) const fn classify_pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
     if matches!(request, Request::Wait(_) | Request::Feed(_)) {
         RequestPace::Waiting
     } else if matches!(request, Request::Get(get) if get.background) {
@@ -63,15 +63,15 @@ pub(crate) const fn pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
 }
 
 /// Returns the error for a request that a limit of this node has refused.
-pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
-    let (_, outcome) = size(request);
+pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
+    let (_, outcome) = size_and_error_suffix(request);
     let message = format!("limit {limit} is reached on this node{outcome}");
     ErrorBody::overloaded(limit, message)
 }
 
 /// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
 /// case a limit refuses the request.
-fn size(request: &Request) -> (usize, &'static str) {
+fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
             write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
@@ -93,7 +93,7 @@ fn size(request: &Request) -> (usize, &'static str) {
 }
 
 /// True for the reads and writes of applications, which a client can send to any other node instead.
-const fn is_data(request: &Request) -> bool {
+const fn is_data_request(request: &Request) -> bool {
     matches!(
         request,
         Request::Get(_)
@@ -127,7 +127,7 @@ pub(crate) fn begin(
         )
     };
     match request {
-        Request::Get(request) => get::begin(
+        Request::Get(request) => get::validate_and_start(
             cx,
             origin,
             &request,
@@ -137,13 +137,13 @@ pub(crate) fn begin(
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
-            operations.run(handle, ListingOp::start(cx, handle, origin, request)?);
+            operations.register(handle, ListingOp::start(cx, handle, origin, request)?);
             Ok(())
         }
         Request::Query(request) => {
             let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            operations.run(
+            operations.register(
                 handle,
                 QueryOp::start(cx, handle, origin, &request, deadline)?,
             );
@@ -151,21 +151,21 @@ pub(crate) fn begin(
         }
         Request::Wait(request) => {
             let handle = cx.out.new_handle();
-            operations.run(handle, WaitOp::start(cx, handle, origin, *request)?);
+            operations.register(handle, WaitOp::start(cx, handle, origin, *request)?);
             Ok(())
         }
         Request::Feed(request) => {
             let handle = cx.out.new_handle();
-            operations.run(handle, FeedOp::start(cx, handle, origin, request)?);
+            operations.register(handle, FeedOp::start(cx, handle, origin, request)?);
             Ok(())
         }
         Request::Maintenance(request) => maintenance::begin(cx, origin, request),
         Request::Explain(explain) => {
-            let (_, record_key) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
+            let (_, record_key) = resolve_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
             let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(explain.timeout_ms);
             let op = ExplainOp::start(cx, handle, origin, record_key, deadline);
-            operations.run(handle, op);
+            operations.register(handle, op);
             Ok(())
         }
         Request::Status => {
@@ -216,14 +216,14 @@ pub(crate) fn begin_forwarded(
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
         if bucket.id != meant {
-            return refuse_other_bucket(cx, from, rpc, meant);
+            return refuse_bucket_mismatch(cx, from, rpc, meant);
         }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
         // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
         // write, which might bring a deleted value back.
         if gc_epoch < cx.replica.gc_epoch(token) {
             cx.send_gc_epoch(from, token);
-            return cx.refuse_stale(from, rpc);
+            return cx.refuse_stale_epoch(from, rpc);
         }
     }
     let write = ClientWrite {
@@ -238,9 +238,9 @@ pub(crate) fn begin_forwarded(
 
 /// Refuses a forwarded write for the bucket `meant`, whose name stands for another bucket here. A late write
 /// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
-fn refuse_other_bucket(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
+fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
     if !cx.cluster.catalogue.is_dropped(meant) {
-        return cx.refuse_stale(from, rpc);
+        return cx.refuse_stale_epoch(from, rpc);
     }
     let message = "the bucket was dropped and created again; nothing was applied. Try again";
     let error = ErrorBody::new(ErrorCode::Unavailable, message);
@@ -265,37 +265,37 @@ fn begin_write(
     let handle = cx.out.new_handle();
     let role = match (coordinator_role(cx, &write, arrival), origin) {
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
-            if passes_on(cx, &write, node) =>
+            if should_try_owners_first(cx, &write, node) =>
         {
             let coordinators =
-                Coordinators::before_this_fallback(cx, write.record_key).without(node);
+                Coordinators::owners_then_this_node(cx, write.record_key).without(node);
             let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
-            operations.run(handle, op.start(cx)?);
+            operations.register(handle, op.start(cx)?);
             return Ok(());
         }
         (Some(role), _) => role,
         (None, Origin::Peer { node, rpc }) => {
             // The two nodes have different rings. The refusal makes the node with the older ring
             // learn the newer ring.
-            cx.refuse_stale(node, rpc);
+            cx.refuse_stale_epoch(node, rpc);
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
-            let coordinators = Coordinators::eventual(cx, write.record_key, write.sloppy);
+            let coordinators = Coordinators::for_eventual_key(cx, write.record_key, write.sloppy);
             let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
-            operations.run(handle, op.start(cx)?);
+            operations.register(handle, op.start(cx)?);
             return Ok(());
         }
     };
     let mut op = WriteOp::new(cx, handle, origin, write, role, deadline)?;
     op.start(cx, original);
-    operations.run(handle, op);
+    operations.register(handle, op);
     Ok(())
 }
 
 /// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
 /// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
-fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
+fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
     let owners = cx.cluster.serving_owners(&write.record_key);
     // This node sends a write to itself only after it has asked them. A write that is sent again may have

@@ -18,13 +18,13 @@ use crate::{
     serve::{
         get::plain::{ReadFor, ReadOp, ReadRules},
         strong,
-        validate::{locate, no_quorum_options, seen},
+        validate::{quorum_options_error, resolve_key, session_clock},
     },
     storage::RecordKey,
 };
 
 /// Returns the rules of a read with these options.
-pub(crate) fn rules(
+pub(crate) fn read_rules(
     cx: &Cx<'_>,
     bucket: &Bucket,
     r: Option<u8>,
@@ -33,7 +33,7 @@ pub(crate) fn rules(
     let info = &bucket.info;
     let threshold = if bucket.rules().uses_consensus() {
         if r.is_some() || pr.is_some() {
-            return Err(no_quorum_options(bucket));
+            return Err(quorum_options_error(bucket));
         }
         Threshold::Majority
     } else {
@@ -50,16 +50,16 @@ pub(crate) fn rules(
 }
 
 /// Checks and starts a client's get.
-pub(crate) fn begin(
+pub(crate) fn validate_and_start(
     cx: &mut Cx<'_>,
     origin: Origin,
     get: &GetRequest,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let (bucket, record_key) = locate(cx, &get.bucket, &get.key, &get.sort)?;
-    let mut rules = rules(cx, &bucket, get.r, get.pr)?;
+    let (bucket, record_key) = resolve_key(cx, &get.bucket, &get.key, &get.sort)?;
+    let mut rules = read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
-        return Err(no_quorum_options(&bucket));
+        return Err(quorum_options_error(&bucket));
     }
     rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
     // Who asks several sites wants what their owners hold, and not what is within reach.
@@ -67,13 +67,13 @@ pub(crate) fn begin(
     let seen = if bucket.rules().uses_consensus() {
         Clock::new()
     } else {
-        seen(cx, &record_key, get)?
+        session_clock(cx, &record_key, get)?
     };
-    start_with(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
+    start_with_notifiers(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
 
 /// Starts a read of a majority without fallbacks, whose result is at least as new as the `notifiers`' states.
-pub(crate) fn for_feed(
+pub(crate) fn start_for_feed(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,
@@ -86,7 +86,7 @@ pub(crate) fn for_feed(
         sloppy: false,
         trusts_absence: true,
     };
-    start_with(
+    start_with_notifiers(
         cx,
         origin,
         record_key,
@@ -105,7 +105,7 @@ pub(crate) fn start(
     rules: ReadRules,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    start_with(
+    start_with_notifiers(
         cx,
         origin,
         record_key,
@@ -116,7 +116,7 @@ pub(crate) fn start(
     )
 }
 
-fn start_with(
+fn start_with_notifiers(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,

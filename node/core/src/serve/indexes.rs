@@ -69,7 +69,7 @@ pub(crate) struct Indexes {
 impl Derived for Indexes {
     fn configure(&mut self, cx: &Cx<'_>) {
         let before = self.ids();
-        let buckets = cx.cluster.indexed().into_iter();
+        let buckets = cx.cluster.locally_indexed_buckets().into_iter();
         self.defined = buckets
             .map(|(id, bucket)| (id, bucket.indexes.as_slice().into()))
             .collect();
@@ -90,12 +90,12 @@ impl Derived for Indexes {
         };
         // The old entries come first, so that the new state can reuse those of unchanged values.
         let old = write
-            .earlier()
+            .possible_prior_states()
             .flat_map(|state| state.index_entries(write.key, indexes, None));
         let old: BTreeSet<Bytes> = old.collect();
         let new = write
             .new
-            .index_entries(write.key, indexes, write.earlier().last());
+            .index_entries(write.key, indexes, write.possible_prior_states().last());
         // The old entries of a suspect record may belong to versions that it has lost.
         if !write.new.is_suspect() {
             batch.extend(old.difference(&new).cloned().map(index::delete));
@@ -110,7 +110,7 @@ impl Derived for Indexes {
     }
 
     fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
-        Some(index::store_built(&BTreeSet::new()))
+        Some(index::store_built_indexes(&BTreeSet::new()))
     }
 
     fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
@@ -119,12 +119,12 @@ impl Derived for Indexes {
             Trigger::Scanned {
                 page: Ok(page),
                 more,
-            } => self.scanned(cx, page, more),
+            } => self.on_page_scanned(cx, page, more),
             // The store replaces a damaged file by itself.
             Trigger::Scanned { page: Err(_), .. } => Maintenance::Wait(BACKOFF),
             Trigger::Written => {
                 self.finish_build(cx);
-                Maintenance::Wait(cx.governor.pause_for(Work::Index, busy))
+                Maintenance::Wait(cx.governor.pause_after_step(Work::Index, busy))
             }
             // The build or the sweep begins again.
             Trigger::Refused => {
@@ -152,7 +152,7 @@ impl Indexes {
     }
 
     /// Returns the indexes that this node has not built, with its progress.
-    pub(crate) fn building(&self, cluster: &Cluster) -> Vec<IndexBuild> {
+    pub(crate) fn builds_in_progress(&self, cluster: &Cluster) -> Vec<IndexBuild> {
         let percent = |index: &IndexInfo| match &self.step {
             Some(Step::Read(build, from)) if build.indexes.contains(index) => {
                 u8::try_from(token_of(from) / (u64::MAX / 100 + 1)).unwrap_or(0)
@@ -160,7 +160,7 @@ impl Indexes {
             Some(_) | None => 0,
         };
         let mut building = Vec::new();
-        for bucket in cluster.indexed().values() {
+        for bucket in cluster.locally_indexed_buckets().values() {
             let unbuilt = bucket
                 .indexes
                 .iter()
@@ -185,22 +185,22 @@ impl Indexes {
         match &self.step {
             Some(Step::Read(..)) if is_blocked => Maintenance::Wait(BACKOFF),
             Some(Step::Read(build, from)) => {
-                let only = Some(cx.replica.occupancy.only(build.bucket));
+                let only = Some(cx.replica.occupancy.filter_for_bucket(build.bucket));
                 Maintenance::Scan(
                     Table::Objects,
                     Bounds {
                         only,
-                        ..page(from.clone())
+                        ..page_bounds(from.clone())
                     },
                 )
             }
-            Some(Step::Sweep(from)) => Maintenance::Scan(Table::Index, page(from.clone())),
-            Some(Step::Finish(_)) | None => self.begin(is_blocked),
+            Some(Step::Sweep(from)) => Maintenance::Scan(Table::Index, page_bounds(from.clone())),
+            Some(Step::Finish(_)) | None => self.begin_sweep_or_build(is_blocked),
         }
     }
 
     /// Begins a sweep, or else the build of the next bucket's new indexes.
-    fn begin(&mut self, is_blocked: bool) -> Maintenance {
+    fn begin_sweep_or_build(&mut self, is_blocked: bool) -> Maintenance {
         let mut builds = self.defined.iter().map(|(&bucket, indexes)| {
             let unbuilt = indexes.iter().filter(|index| !self.is_built(index.id));
             let indexes = unbuilt.cloned().collect();
@@ -214,7 +214,7 @@ impl Indexes {
         };
         self.step = Some(step);
         self.must_sweep = false;
-        Maintenance::Write(vec![index::store_built(&self.built)])
+        Maintenance::Write(vec![index::store_built_indexes(&self.built)])
     }
 
     /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
@@ -238,13 +238,18 @@ impl Indexes {
     }
 
     /// Handles a page of records or of entries.
-    fn scanned(&mut self, cx: &mut Cx<'_>, page: &[(Bytes, Bytes)], more: bool) -> Maintenance {
+    fn on_page_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> Maintenance {
         let (writes, step) = match self.step.clone() {
-            Some(Step::Read(build, from)) => match self.read(cx, build, page, more) {
+            Some(Step::Read(build, from)) => match self.index_records(cx, build, page, more) {
                 (_, Step::Read(_, next)) if next == from => return Maintenance::Wait(BACKOFF),
                 (writes, step) => (writes, Some(step)),
             },
-            Some(Step::Sweep(_)) => sweep(&self.built, page),
+            Some(Step::Sweep(_)) => sweep_dropped_entries(&self.built, page),
             // An index of the build was dropped meanwhile.
             Some(Step::Finish(_)) | None => return self.next_step(cx),
         };
@@ -253,7 +258,7 @@ impl Indexes {
     }
 
     /// Returns the entries of a page of records, and the next step.
-    fn read(
+    fn index_records(
         &self,
         cx: &mut Cx<'_>,
         build: Build,
@@ -286,19 +291,22 @@ impl Indexes {
             return (writes, Step::Read(build, successor(last)));
         }
         let new = build.indexes.iter().map(|index| index.id);
-        writes.push(index::store_built(
+        writes.push(index::store_built_indexes(
             &self.built.iter().copied().chain(new).collect(),
         ));
         (writes, Step::Finish(build))
     }
 }
 
-const fn page(from: Bytes) -> Bounds {
+const fn page_bounds(from: Bytes) -> Bounds {
     Bounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES)
 }
 
 /// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.
-fn sweep(live: &BTreeSet<u64>, page: &[(Bytes, Bytes)]) -> (Vec<Write>, Option<Step>) {
+fn sweep_dropped_entries(
+    live: &BTreeSet<u64>,
+    page: &[(Bytes, Bytes)],
+) -> (Vec<Write>, Option<Step>) {
     let live_id = |entry: &Bytes| index::index_of(entry).filter(|id| live.contains(id));
     let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
     let writes = dropped

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Starts to read this node's record of a key for a coordinator on another node.
-pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
+pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
     let omissions = Omissions {
         full_max: request.full_max,
         known: request.known,
@@ -29,7 +29,7 @@ pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
 }
 
 /// Merges a record or a delta that another node has sent.
-pub(crate) fn store(
+pub(crate) fn merge_from_peer(
     cx: &mut Cx<'_>,
     from: NodeId,
     id: RpcId,
@@ -39,7 +39,7 @@ pub(crate) fn store(
 ) {
     match format::decode_with_base(key, &record) {
         Ok((decoded, base)) => {
-            let job = Job::Merge(Merge::of(decoded, record, gc_epoch).upon(base));
+            let job = Job::Merge(Merge::of(decoded, record, gc_epoch).with_delta_base(base));
             cx.submit_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
@@ -52,23 +52,29 @@ pub(crate) fn store(
 }
 
 /// Tells a peer whether the local replica has stored or refused the record that the peer sent.
-pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, record_key: &RecordKey, done: Done) {
+pub(crate) fn send_write_verdict(
+    cx: &mut Cx<'_>,
+    node: NodeId,
+    id: RpcId,
+    record_key: &RecordKey,
+    done: Done,
+) {
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A refusal makes the coordinator retry.
         Done::Stored { .. } if !cx.may_acknowledge() => {
-            replicated(id, Verdict::Overloaded(Limit::Unregistered))
+            verdict_message(id, Verdict::Overloaded(Limit::Unregistered))
         }
-        Done::Stored { durable: true } => replicated(id, Verdict::Durable),
-        Done::Stored { durable: false } => replicated(id, Verdict::Stored),
+        Done::Stored { durable: true } => verdict_message(id, Verdict::Durable),
+        Done::Stored { durable: false } => verdict_message(id, Verdict::Stored),
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            replicated(id, Verdict::Overloaded(limit))
+            verdict_message(id, Verdict::Overloaded(limit))
         }
         // The record was read before a tombstone collection. The sender must read it again.
         Done::Refused(Refusal::StaleGcEpoch) => {
             cx.send_gc_epoch(node, record_key.token);
-            replicated(id, Verdict::Overloaded(Limit::GcEpoch))
+            verdict_message(id, Verdict::Overloaded(Limit::GcEpoch))
         }
         Done::Refused(Refusal::BaseMissing) => Message::BaseMissing {
             id,
@@ -81,7 +87,7 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, record_key: &Reco
                     from: node,
                 });
             }
-            replicated(id, Verdict::Failed(refusal.name()))
+            verdict_message(id, Verdict::Failed(refusal.name()))
         }
         Done::Read(_) | Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => return,
     };
@@ -90,12 +96,12 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, record_key: &Reco
 
 /// Starts to read this node's latest record for a replica that lacks the base of a delta. An older record
 /// would not do on a busy key: the deltas that follow build on the latest.
-pub(crate) fn base_missing(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
+pub(crate) fn on_missing_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
     cx.submit_for(Caller::Lagging(from, id), key, Job::ReadLatest);
 }
 
 /// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
-pub(crate) fn catch_up(
+pub(crate) fn send_whole_record(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     node: NodeId,
@@ -119,7 +125,7 @@ pub(crate) fn catch_up(
     };
     let sender = OpHandle::of(id);
     if operations.contains(sender) {
-        operations.notice(cx, sender, Notice::MissingBase(missing));
+        operations.deliver_notice(cx, sender, Notice::MissingBase(missing));
     } else {
         repair_lagging(cx, record_key, &missing);
     }
@@ -130,7 +136,7 @@ pub(crate) fn catch_up(
 pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &MissingBase) {
     let node = missing.replica;
     if let Some(latest) = &missing.latest
-        && cx.cluster.belongs_to(node, record_key)
+        && cx.cluster.is_owned_by(node, record_key)
     {
         let record = RepairRecord {
             record_key,
@@ -145,7 +151,7 @@ pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &
 }
 
 /// Sends this node's copy to the peer that reads it.
-pub(crate) fn read(
+pub(crate) fn answer_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
@@ -155,13 +161,13 @@ pub(crate) fn read(
 ) {
     let message = match done {
         Done::Read(held) => {
-            let accepted = cx.has_accepted(record_key, &held);
+            let accepted = cx.counts_as_accepted(record_key, &held);
             cx.replica
-                .fetched(id, record_key, &held, omissions, accepted)
+                .build_read_reply(id, record_key, &held, omissions, accepted)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
-            replicated(id, Verdict::Overloaded(limit))
+            verdict_message(id, Verdict::Overloaded(limit))
         }
         Done::Refused(_)
         | Done::Stored { .. }
@@ -173,15 +179,20 @@ pub(crate) fn read(
 }
 
 /// Repeats a repair or a request that a peer has refused because their rings differed.
-pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
+pub(crate) fn resend_after_stale_epoch(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    from: NodeId,
+    id: RpcId,
+) {
     let rpc_timeout = cx.rpc_timeout(from);
     let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, rpc_timeout);
     if !resent {
-        operations.stale(cx, from, id);
+        operations.deliver_stale_epoch(cx, from, id);
     }
 }
 
-fn replicated(id: RpcId, verdict: Verdict) -> Message {
+fn verdict_message(id: RpcId, verdict: Verdict) -> Message {
     Message::Replicated { id, verdict }
 }
 

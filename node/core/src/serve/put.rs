@@ -33,7 +33,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{validate::EventualWrite, version};
+use super::{to_client_version, validate::EventualWrite};
 use crate::{
     cluster::owners::SiteScope,
     effect::{
@@ -161,7 +161,7 @@ impl WriteOp {
         let quorum = cx
             .cluster
             .joint_quorum(&write.record_key, write.threshold, scope);
-        fallback::check_reach(cx, &write, &quorum)?;
+        fallback::check_quorum_reachable(cx, &write, &quorum)?;
         let fallbacks = match role {
             CoordinatorRole::Owner => BTreeMap::new(),
             CoordinatorRole::FallbackFor(owner) => BTreeMap::from([(cx.cluster.me, owner)]),
@@ -181,7 +181,7 @@ impl WriteOp {
             durable: BTreeSet::new(),
             fallbacks,
             hinted: BTreeSet::new(),
-            rpc: handle.rpc(),
+            rpc: handle.first_rpc_id(),
             request: None,
         })
     }
@@ -202,7 +202,7 @@ impl WriteOp {
                     .notify(self.handle, Notice::Read(ReadOutcome::Failed(error)));
             }
         } else {
-            self.mint(cx, None, GcEpoch::ZERO);
+            self.create_version(cx, None, GcEpoch::ZERO);
         }
     }
 
@@ -250,7 +250,7 @@ impl WriteOp {
 
     /// Asks the local replica to create the new version. `base` is the result of the preceding quorum read,
     /// if any. `gc_epoch` is the GC epoch when that read began.
-    fn mint(&mut self, cx: &mut Cx<'_>, base: Option<VersionSet>, gc_epoch: GcEpoch) {
+    fn create_version(&mut self, cx: &mut Cx<'_>, base: Option<VersionSet>, gc_epoch: GcEpoch) {
         let rpc_timeout = if self.request.is_some() {
             SLOW_READ
         } else {
@@ -262,12 +262,12 @@ impl WriteOp {
         let is_undecided = self.write.precondition == Precondition::Absent
             && base
                 .as_ref()
-                .is_some_and(|base| cx.time_for(base).is_none());
+                .is_some_and(|base| cx.time_for_expiry(base).is_none());
         let is_blind = self.write.effect.rules().needs_time && cx.cluster_time_ms().is_none();
         let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
             Err(Limit::ClocksCompared)
         } else {
-            rules.stamps_writes.then(|| cx.stamp()).transpose()
+            rules.stamps_writes.then(|| cx.next_stamp()).transpose()
         };
         let stamp = match stamp {
             // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
@@ -317,12 +317,12 @@ impl WriteOp {
             },
         };
         let job = Job::Coordinate(Box::new(intent));
-        cx.submit(self.handle, self.minted_at(), job);
+        cx.submit(self.handle, self.local_copy_location(), job);
     }
 
     /// Returns where the local copy is stored: in the key's record, or in a hint if this node is a
     /// fallback.
-    fn minted_at(&self) -> Location {
+    fn local_copy_location(&self) -> Location {
         match self.role {
             CoordinatorRole::Owner => Location::own(self.write.record_key.clone()),
             CoordinatorRole::FallbackFor(owner) => {
@@ -332,7 +332,7 @@ impl WriteOp {
     }
 
     /// Returns the timestamp of the new version, even if a newer version has replaced it already.
-    fn stamp_of(&self, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
+    fn new_version_stamp(&self, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
         let own = version_set.siblings().find(|(held, _)| *held == dot);
         let issued = version_set
             .stamp()
@@ -345,9 +345,9 @@ impl WriteOp {
 
     /// Starts the read that precedes the write, or fails the write if too few nodes are within
     /// reach.
-    fn read_first(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn start_read_or_fail(&mut self, cx: &mut Cx<'_>) -> Flow {
         if !self.start_read(cx) {
-            let error = cx.cluster.unavailable(
+            let error = cx.cluster.unavailable_error(
                 self.write.record_key.bucket,
                 "w",
                 self.quorum.needed(),
@@ -359,7 +359,7 @@ impl WriteOp {
     }
 
     /// Emits a warning event if the key has many siblings.
-    fn warn(&self, cx: &mut Cx<'_>, version_set: &VersionSet) {
+    fn warn_if_many_siblings(&self, cx: &mut Cx<'_>, version_set: &VersionSet) {
         let count = version_set.shown_values(cx.guessed_time_ms()).count();
         let level = self.write.bucket.info.siblings_warn as usize;
         // Warn only at multiples of the threshold. A warning for each write would fill the log.
@@ -372,11 +372,11 @@ impl WriteOp {
     }
 
     /// Answers the client if the quorum is met.
-    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> Flow {
         let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
             return self.wait();
         };
-        if !self.has_reached(&self.quorum) {
+        if !self.meets_quorum(&self.quorum) {
             return self.wait();
         }
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
@@ -395,7 +395,7 @@ impl WriteOp {
         let reply = WriteReply {
             context,
             siblings: siblings
-                .map(|(dot, s)| version(dot, s, Some(dot) != own))
+                .map(|(dot, s)| to_client_version(dot, s, Some(dot) != own))
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
             stored_on: cx.cluster.names(self.stored_on()),
@@ -407,41 +407,43 @@ impl WriteOp {
             resent: self.write.is_resent,
             number: version_set.rules().number().or(default_number),
         };
-        self.record_answer(cx, Answer::Acknowledged);
+        self.record_increment_outcome(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));
         Flow::Over
     }
 
     /// Tells the replica how an increment has ended.
-    fn record_answer(&self, cx: &mut Cx<'_>, answer: Answer) {
+    fn record_increment_outcome(&self, cx: &mut Cx<'_>, answer: Answer) {
         if let WritePhase::Replicating { dot: Some(dot), .. } = self.phase {
-            cx.replica.answered(dot, answer);
+            cx.replica.record_increment_outcome(dot, answer);
         }
     }
 
     /// Tries to cancel the write. True if no version was created, and none will be.
-    fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
+    fn try_cancel(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
             WritePhase::Reading(_) => true,
-            WritePhase::Minting(_) => cx.replica.withdraw(self.minted_at(), self.handle),
+            WritePhase::Minting(_) => cx
+                .replica
+                .cancel_queued_jobs(self.local_copy_location(), self.handle),
             WritePhase::Replicating { .. } => false,
         }
     }
 
     fn coordinators(&self, cx: &Cx<'_>) -> Coordinators {
-        Coordinators::eventual(cx, self.write.record_key.clone(), self.write.sloppy)
+        Coordinators::for_eventual_key(cx, self.write.record_key.clone(), self.write.sloppy)
     }
 
     /// Continues a write whose local record is too slow to load from disk. The write has created no
     /// version yet.
-    fn after_slow_read(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_slow_local_read(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Some(request) = self.request.take() {
-            let others = self.coordinators(cx).slow_here();
-            return ForwardOp::take_over(cx, self.origin, *request, others, self.deadline);
+            let others = self.coordinators(cx).with_this_node_last();
+            return ForwardOp::forward_instead(cx, self.origin, *request, others, self.deadline);
         }
         // The forwarding node has asked another coordinator by now, which may have applied the write.
-        self.write.timing.record_delay();
-        self.read_first(cx)
+        self.write.timing.mark_as_possible_retry();
+        self.start_read_or_fail(cx)
     }
 
     /// True if another coordinator may accept a write that the local replica has refused.
@@ -452,12 +454,12 @@ impl WriteOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        self.record_answer(cx, Answer::Missing);
+        self.record_increment_outcome(cx, Answer::Missing);
         cx.fail(self.origin, error)
     }
 
     /// Handles the result of the quorum read that precedes the write.
-    fn on_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
+    fn on_quorum_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
         match outcome {
             ReadOutcome::Quorum(version_set, gc_epoch) => {
                 if let WritePhase::Reading(since) = self.phase
@@ -465,17 +467,17 @@ impl WriteOp {
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.
-                    self.write.timing.record_delay();
-                    return self.read_first(cx);
+                    self.write.timing.mark_as_possible_retry();
+                    return self.start_read_or_fail(cx);
                 }
-                self.mint(cx, Some(version_set), gc_epoch);
+                self.create_version(cx, Some(version_set), gc_epoch);
                 self.wait()
             }
             ReadOutcome::Failed(error)
                 if self.may_skip_read() && error.code == ErrorCode::Unavailable =>
             {
                 let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
-                self.mint(cx, None, gc_epoch);
+                self.create_version(cx, None, gc_epoch);
                 self.wait()
             }
             ReadOutcome::Failed(error) => self.fail(cx, error),
@@ -483,7 +485,7 @@ impl WriteOp {
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         match done {
             Done::Coordinated {
                 dot,
@@ -496,12 +498,12 @@ impl WriteOp {
                         key: self.write.record_key.clone(),
                         dot,
                         op: self.write.op,
-                        stamp: self.stamp_of(dot, &stored.record.version_set),
+                        stamp: self.new_version_stamp(dot, &stored.record.version_set),
                         end: stored.record.version_set.rules().window_end(dot),
                         rule,
                     });
                 }
-                self.warn(cx, &stored.record.version_set);
+                self.warn_if_many_siblings(cx, &stored.record.version_set);
                 let sent = (
                     stored.bytes.clone(),
                     cx.replica.gc_epoch(self.write.record_key.token),
@@ -512,20 +514,20 @@ impl WriteOp {
                 self.wait()
             }
             Done::Stored { durable } => {
-                self.count(cx.cluster.me, durable);
-                self.check(cx)
+                self.record_ack(cx.cluster.me, durable);
+                self.reply_if_quorum_met(cx)
             }
             Done::Refused(Refusal::Unreadable | Refusal::BehindContext) if !self.has_read => {
-                self.read_first(cx)
+                self.start_read_or_fail(cx)
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
-            Done::Refused(Refusal::StaleGcEpoch) => self.read_first(cx),
+            Done::Refused(Refusal::StaleGcEpoch) => self.start_read_or_fail(cx),
             // The local replica refused because too many jobs wait for its disk. Let another replica
             // coordinate.
             Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue))
                 if self.request.is_some() && matches!(self.phase, WritePhase::Minting(_)) =>
             {
-                self.after_slow_read(cx)
+                self.on_slow_local_read(cx)
             }
             Done::Refused(refusal) => {
                 if let Refusal::Limit(limit) = refusal {
@@ -540,9 +542,15 @@ impl WriteOp {
                     && let Some(request) = self.request.take()
                 {
                     let others = self.coordinators(cx).without(cx.cluster.me);
-                    return ForwardOp::take_over(cx, self.origin, *request, others, self.deadline);
+                    return ForwardOp::forward_instead(
+                        cx,
+                        self.origin,
+                        *request,
+                        others,
+                        self.deadline,
+                    );
                 }
-                let error = self.refused(cx, &refusal);
+                let error = self.refusal_error(cx, &refusal);
                 self.fail(cx, error)
             }
             Done::Read(held) => self.on_reread(cx, &held),
@@ -553,27 +561,27 @@ impl WriteOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
-            let error = if self.withdraw(cx) {
-                self.timed_out_unapplied()
+            let error = if self.try_cancel(cx) {
+                self.unapplied_timeout_error()
             } else {
-                self.timed_out(cx)
+                self.unknown_outcome_error(cx)
             };
             return self.fail(cx, error);
         }
         if matches!(self.phase, WritePhase::Minting(until) if until <= now) {
             self.phase = WritePhase::Minting(self.deadline);
-            if self.withdraw(cx) {
-                return self.after_slow_read(cx);
+            if self.try_cancel(cx) {
+                return self.on_slow_local_read(cx);
             }
         }
         self.resend_due(cx);
-        self.time_out_silent(cx);
+        self.replace_silent_nodes(cx);
         self.wait()
     }
 
     /// Handles the client's cancellation. A version that exists already is still replicated.
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.withdraw(cx) {
+        if self.try_cancel(cx) {
             let message = "the write was cancelled by its client; nothing was applied";
             return self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -582,7 +590,7 @@ impl WriteOp {
 
     /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
     /// still count.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.quorum =
             cx.cluster
                 .joint_quorum(&self.write.record_key, self.write.threshold, self.scope);
@@ -593,13 +601,13 @@ impl WriteOp {
             holders.contains(node) && (*node == cx.cluster.me || !cx.cluster.config.suspends(*node))
         };
         self.stored.retain(has);
-        self.forget_fallbacks(cx, &holders);
+        self.drop_outdated_fallbacks(cx, &holders);
         self.rpc = self.rpc.next_round();
         if matches!(self.phase, WritePhase::Replicating { .. }) {
             self.waiting.clear();
             self.replicate(cx, None);
         }
-        self.check(cx)
+        self.reply_if_quorum_met(cx)
     }
 }
 
@@ -607,14 +615,14 @@ impl Operation for WriteOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Read(outcome)) => self.on_read(cx, outcome),
-            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::Read(outcome)) => self.on_quorum_read(cx, outcome),
+            Input::Notice(Notice::Local(done)) => self.on_local_result(cx, done),
             Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => self.on_cancel(cx),
-            Input::Replan => self.replan(cx),
-            Input::Refresh => self.refresh(cx),
+            Input::Replan => self.on_config_changed(cx),
+            Input::Refresh => self.reread_after_gc(cx),
         }
     }
 
@@ -644,7 +652,7 @@ impl Operation for WriteOp {
 
 /// Makes all writes stop counting the copy of this node, `me`, because its records are quarantined.
 pub(crate) fn forget_local_copies(operations: &mut Operations, me: NodeId) {
-    for handle in operations.of_kind::<WriteOp>() {
+    for handle in operations.handles_of_type::<WriteOp>() {
         if let Some(write) = operations.get::<WriteOp>(handle) {
             write.stored.remove(&me);
             write.durable.remove(&me);
@@ -655,8 +663,11 @@ pub(crate) fn forget_local_copies(operations: &mut Operations, me: NodeId) {
 
 /// True if a write may still store a record on this node, `me`, although the node does not own it.
 pub(crate) fn may_store_unowned(operations: &mut Operations, me: NodeId) -> bool {
-    operations.of_kind::<WriteOp>().into_iter().any(|handle| {
-        let write = operations.get::<WriteOp>(handle);
-        write.is_some_and(|write| !write.quorum.has_voter(me))
-    })
+    operations
+        .handles_of_type::<WriteOp>()
+        .into_iter()
+        .any(|handle| {
+            let write = operations.get::<WriteOp>(handle);
+            write.is_some_and(|write| !write.quorum.has_voter(me))
+        })
 }

@@ -44,12 +44,12 @@ use crate::{
         versions::{Context, Stamp, VersionSet},
     },
     runtime::{context::Cx, resend::Resend},
-    serve::{put::forward::ClientWrite, version},
+    serve::{put::forward::ClientWrite, to_client_version},
     storage::RecordKey,
 };
 
 /// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
-pub(crate) fn majorities(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
+pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(
         record_key,
         Threshold::Majority,
@@ -65,8 +65,8 @@ fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> Resend 
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.
-fn check_reach(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
-    let quorum = majorities(cx, record_key);
+fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
+    let quorum = paxos_quorum(cx, record_key);
     let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), SloppyFallbacks::NONE)
     else {
         return Ok(());
@@ -110,19 +110,19 @@ fn internal_write(
     ClientWrite { principal, request }
 }
 
-fn report_step(cx: &mut Cx<'_>, step: AgreementStep) {
+fn report_paxos_step(cx: &mut Cx<'_>, step: AgreementStep) {
     cx.out.event(Event::Agreement { step });
 }
 
 /// Returns the signed causal context for a client, which holds a strong key's version number.
-fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
+fn sign_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_stamp(Some(Stamp::new(version)));
     let cluster = &cx.cluster;
     cluster.context_key.seal(cluster.id, key, &context)
 }
 
 /// Returns the reply to a read, from a state that a quorum has accepted.
-pub(crate) fn got(
+pub(crate) fn to_get_reply(
     cx: &Cx<'_>,
     key: &RecordKey,
     state: &VersionSet,
@@ -138,9 +138,9 @@ pub(crate) fn got(
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     GetReply {
         siblings: live
-            .map(|(dot, sibling)| version(dot, sibling, true))
+            .map(|(dot, sibling)| to_client_version(dot, sibling, true))
             .collect(),
-        context: Some(seal(cx, key, number)),
+        context: Some(sign_context(cx, key, number)),
         asked: count(asked),
         answered: count(answered),
         fallbacks: 0,

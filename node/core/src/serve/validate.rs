@@ -106,10 +106,10 @@ pub(crate) fn validate(
         (Arrival::Delete, Some(_)) => return Err(invalid("a delete has no value")),
         _ => {}
     }
-    let (bucket, record_key) = locate(cx, &request.bucket, &request.key, &request.sort)?;
+    let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
     if request.update == Update::Add {
         if !bucket.info.sorted {
-            return Err(not_sorted(&bucket));
+            return Err(unsorted_bucket_error(&bucket));
         }
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
             return Err(invalid("the member of a set has the empty value"));
@@ -137,7 +137,7 @@ pub(crate) fn validate(
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
     let context = match &request.context {
-        Some(sealed) => open(cx, &record_key, sealed)?,
+        Some(sealed) => decode_context(cx, &record_key, sealed)?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid(
                 "a write on the condition that the key is unchanged needs a context",
@@ -150,8 +150,8 @@ pub(crate) fn validate(
         id: u128::from_be_bytes(id),
     };
     let is_forwarded = matches!(arrival, Arrival::Forwarded { .. });
-    let timing = Timing::of(cx, &bucket, request, op.id, is_forwarded)?;
-    timing.date(cx, request);
+    let timing = Timing::from_request(cx, &bucket, request, op.id, is_forwarded)?;
+    timing.set_issue_time(cx, request);
     let parts = CommonParts {
         bucket,
         record_key,
@@ -161,13 +161,13 @@ pub(crate) fn validate(
     };
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
-            eventual(parts, request, effect_of).map(ValidWrite::Eventual)
+            validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
-        Protocol::Consensus => strong(parts, request, arrival).map(ValidWrite::Strong),
+        Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
     }
 }
 
-fn eventual(
+fn validate_eventual(
     parts: CommonParts,
     request: &mut WriteRequest,
     effect_of: EffectOf,
@@ -175,7 +175,7 @@ fn eventual(
     let info = &parts.bucket.info;
     let rules = parts.bucket.rules();
     if request.if_version.is_some() {
-        return Err(mode::refuse(
+        return Err(mode::bucket_error(
             info,
             "is not strong: it knows no versions, so no if_version",
         ));
@@ -184,7 +184,7 @@ fn eventual(
     if is_blind && !rules.takes_blind_deletes {
         let why =
             "deletes only what was read, so a blind delete would remove nothing: leave out blind";
-        return Err(mode::refuse(info, why));
+        return Err(mode::bucket_error(info, why));
     }
     let effect = effect_of(info, request)?;
     let size = request.value.as_ref().map_or(0, Bytes::len);
@@ -230,7 +230,7 @@ fn eventual(
     })
 }
 
-fn strong(
+fn validate_strong(
     parts: CommonParts,
     request: &WriteRequest,
     arrival: Arrival,
@@ -240,14 +240,14 @@ fn strong(
         || request.sloppy.is_some()
         || request.sites.is_some()
     {
-        return Err(no_quorum_options(&parts.bucket));
+        return Err(quorum_options_error(&parts.bucket));
     }
     let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });
     if is_from_client && matches!(request.update, Update::Read | Update::Expire) {
         return Err(invalid("clients read with a get"));
     }
-    let update = strong::update(request)?;
-    let condition = strong::condition(request, &parts.context)?;
+    let update = strong::update_of_request(request)?;
+    let condition = strong::condition_of_request(request, &parts.context)?;
     let timing = parts.timing;
     let command = apply::StrongCommand {
         op: parts.op,
@@ -297,7 +297,7 @@ fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
 }
 
 /// Checks the key of a request, and returns its bucket and its address.
-pub(crate) fn locate(
+pub(crate) fn resolve_key(
     cx: &Cx<'_>,
     bucket: &str,
     key: &Bytes,
@@ -311,7 +311,7 @@ pub(crate) fn locate(
     }
     let bucket = cx.cluster.catalogue.find(bucket)?;
     if !sort.is_empty() && !bucket.info.sorted {
-        return Err(not_sorted(&bucket));
+        return Err(unsorted_bucket_error(&bucket));
     }
     check_sort_key(sort)?;
     let record_key = cx.cluster.record_key(&bucket, key, sort);
@@ -330,7 +330,7 @@ pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
 }
 
 /// Returns the error for a request about items in a bucket that has none.
-pub(crate) fn not_sorted(bucket: &Bucket) -> ErrorBody {
+pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
         "bucket {:?} is not sorted: it has no sort keys, items or sets. Make one that has with \
          `quorate bucket create NAME --sorted`",
@@ -340,7 +340,7 @@ pub(crate) fn not_sorted(bucket: &Bucket) -> ErrorBody {
 
 /// Verifies the signed causal contexts in a get. Returns the clock of all versions that the client's
 /// session has seen.
-pub(crate) fn seen(
+pub(crate) fn session_clock(
     cx: &Cx<'_>,
     record_key: &RecordKey,
     get: &GetRequest,
@@ -353,13 +353,13 @@ pub(crate) fn seen(
     }
     let mut seen = Clock::new();
     for sealed in &get.seen {
-        seen.join(&open(cx, record_key, sealed)?.clock);
+        seen.join(&decode_context(cx, record_key, sealed)?.clock);
     }
     Ok(seen)
 }
 
 /// Verifies and decodes a client's causal context. Fails unless this cluster has issued it for this key.
-pub(crate) fn open(
+pub(crate) fn decode_context(
     cx: &Cx<'_>,
     record_key: &RecordKey,
     sealed: &[u8],
@@ -374,7 +374,7 @@ pub(crate) fn open(
 }
 
 /// Returns the error for a request that names a quorum in a strong bucket.
-pub(crate) fn no_quorum_options(bucket: &Bucket) -> ErrorBody {
+pub(crate) fn quorum_options_error(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
         "bucket {:?} is strong: a majority of the replicas decides, so there are no quorum options \
          (r, pr, w, pw, sloppy, sites)",

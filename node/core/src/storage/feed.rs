@@ -68,7 +68,12 @@ pub fn state_digest(key: &RecordKey, state: Option<&VersionSet>) -> u64 {
 }
 
 /// Returns the write that adds an entry at `now_ms`, in unix milliseconds.
-pub(crate) fn entry(position: LogPosition, now_ms: u64, key: &RecordKey, digest: u64) -> Write {
+pub(crate) fn put_log_entry(
+    position: LogPosition,
+    now_ms: u64,
+    key: &RecordKey,
+    digest: u64,
+) -> Write {
     let mut value = BytesMut::with_capacity(24 + key.key.len());
     for word in [now_ms, digest, key.token] {
         value.put_u64(word);

@@ -136,7 +136,7 @@ impl From<Malformed> for CorruptRecord {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
-    encode_with(key, record, &Clock::new()).bytes
+    encode_with_base(key, record, &Clock::new()).bytes
 }
 
 /// Encodes the delta of a record that has `record_bytes`. Returns `None` if the record itself should be
@@ -147,7 +147,7 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
     let bytes = estimated_size(&outline) + codec::clock_bytes(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
-    is_worth.then(|| encode_with(key, &Record::of(outline), &base).bytes)
+    is_worth.then(|| encode_with_base(key, &Record::of(outline), &base).bytes)
 }
 
 /// True if the header says that the bytes are a delta. Checks nothing else.
@@ -159,12 +159,12 @@ pub fn is_delta(bytes: &[u8]) -> bool {
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
 /// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
-    let Encoded { bytes, head, ends } = encode_with(key, record, &Clock::new());
+    let Encoded { bytes, head, ends } = encode_with_base(key, record, &Clock::new());
     let siblings = record.version_set.siblings().len();
     let mut next_piece = head;
     for (value, end) in record.version_set.values_mut().zip(ends) {
         match value {
-            Some(value) if is_piece(value, siblings) => {
+            Some(value) if is_stored_as_piece(value, siblings) => {
                 next_piece += value.len();
                 *value = bytes.slice(next_piece - value.len()..next_piece);
             }
@@ -172,7 +172,7 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
             None => {}
         }
     }
-    if own_page(record.version_set.mode()).is_none() {
+    if state_with_op_page(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
         recent.reuse_buffer(bytes.slice(next_piece..));
     }
@@ -189,7 +189,7 @@ struct Encoded {
 }
 
 /// True if a value is stored as a piece, in a record with this many siblings.
-const fn is_piece(value: &Bytes, siblings: usize) -> bool {
+const fn is_stored_as_piece(value: &Bytes, siblings: usize) -> bool {
     value.len()
         >= if siblings > 1 {
             SIBLING_PIECE_BYTES
@@ -202,18 +202,20 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
     let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
-    let page = match own_page(version_set.mode()) {
-        Some(state) => strong::page(state),
+    let page = match state_with_op_page(version_set.mode()) {
+        Some(state) => strong::encode_op_page(state),
         None => version_set.recent_ops().parts().0.clone(),
     };
-    let large = values.filter(|value| is_piece(value, count)).cloned();
+    let large = values
+        .filter(|value| is_stored_as_piece(value, count))
+        .cloned();
     large
         .chain(Some(page).filter(|page| !page.is_empty()))
         .collect()
 }
 
 /// Encodes a record. `base` is empty unless the record is the outline of a delta.
-fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
+fn encode_with_base(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     let version_set = &record.version_set;
     let pieces = pieces_of(version_set);
     let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::clock_bytes(base));
@@ -246,7 +248,7 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
         put_sibling(&mut out, version_set, dot, sibling);
         ends.push(out.len());
     }
-    put_recent(&mut out, version_set.recent_ops().parts().1);
+    put_recent_ops(&mut out, version_set.recent_ops().parts().1);
     if forgotten != 0 {
         codec::put_varint(&mut out, version_set.forgotten_ms());
     }
@@ -299,7 +301,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
 }
 
 /// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
-fn own_page(mode: &ModeState) -> Option<&Strong> {
+fn state_with_op_page(mode: &ModeState) -> Option<&Strong> {
     match mode {
         ModeState::Siblings | ModeState::Lww { .. } | ModeState::Counter(_) => None,
         ModeState::Strong { state, .. } => Some(state),
@@ -348,7 +350,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {
-        Some(value) if is_piece(value, version_set.siblings().len()) => HAS_PIECE,
+        Some(value) if is_stored_as_piece(value, version_set.siblings().len()) => HAS_PIECE,
         Some(_) => HAS_VALUE,
         None => 0,
     };
@@ -390,7 +392,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
 }
 
 /// Encodes the tail of the recent operations. Times are stored as differences from the newest.
-fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
+fn put_recent_ops(out: &mut BytesMut, recent: &[RecentOp]) {
     codec::put_count(out, recent.len());
     let Some(newest) = recent.iter().map(|known| known.at_ms).max() else {
         return;
@@ -406,7 +408,7 @@ fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
 /// Computes a record's checksum: over its bucket, its key, and its head except the checksum field.
 fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
     let mut crc = 0;
-    key.bind(|part| crc = crc32c::crc32c_append(crc, part));
+    key.feed_to_hasher(|part| crc = crc32c::crc32c_append(crc, part));
     crc = crc32c::crc32c_append(crc, &bytes[..3]);
     crc32c::crc32c_append(crc, &bytes[HEADER_BYTES..])
 }
@@ -441,7 +443,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     }
     let division = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
     let head = &bytes[..division.body.end];
-    if u32::from_le_bytes(crc) != checksum(key, head) || !division.matches(bytes) {
+    if u32::from_le_bytes(crc) != checksum(key, head) || !division.has_intact_pieces(bytes) {
         return Err(CorruptRecord::Checksum);
     }
     let mut pieces = division
@@ -452,7 +454,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     let clock = reader.clock()?;
     let siblings = read_siblings(&mut reader, &clock, bytes, &mut pieces)?;
     let mut page = pieces.next().unwrap_or_default();
-    let tail = read_recent(&mut reader)?;
+    let tail = read_recent_ops(&mut reader)?;
     let forgotten_ms = match flags & FLAG_FORGOTTEN {
         0 => 0,
         _ => Some(reader.varint()?)
@@ -470,7 +472,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
             .filter(|base| !base.is_empty())
             .ok_or(Malformed)?,
     };
-    reader.end()?;
+    reader.expect_end()?;
     let recent =
         RecentOps::from_parts(page, tail, forgotten_ms).filter(|_| pieces.next().is_none());
     let version_set = recent
@@ -523,7 +525,11 @@ fn read_siblings(
             HAS_PIECE => Some(pieces.next().ok_or(Malformed)?),
             _ => return Err(Malformed),
         };
-        if value.as_ref().is_some_and(|value| is_piece(value, count)) != (flags & HAS_PIECE != 0) {
+        if value
+            .as_ref()
+            .is_some_and(|value| is_stored_as_piece(value, count))
+            != (flags & HAS_PIECE != 0)
+        {
             return Err(Malformed);
         }
         let sibling = Sibling {
@@ -546,7 +552,7 @@ fn read_content_type(reader: &mut Reader<'_>) -> Result<ContentType, Malformed> 
     text.parse().map_err(|_| Malformed)
 }
 
-fn read_recent(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {
+fn read_recent_ops(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {
     let count = reader.count(RECENT_BYTES_MIN)?;
     if count == 0 {
         return Ok(Vec::new());

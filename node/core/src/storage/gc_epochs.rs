@@ -59,12 +59,12 @@ impl GcEpochs {
         self.values[usize::from(slot)]
     }
 
-    pub(crate) const fn is_away(&self) -> bool {
+    pub(crate) const fn has_left_ring(&self) -> bool {
         self.away != 0
     }
 
     /// Records that this node is not in the ring from this epoch on.
-    pub(crate) fn leave(&mut self, epoch: RingEpoch) {
+    pub(crate) fn mark_left_ring(&mut self, epoch: RingEpoch) {
         if self.away == 0 {
             self.away = epoch.get();
         }
@@ -77,14 +77,14 @@ impl GcEpochs {
     }
 
     /// Records that this node holds no data from its previous membership any more.
-    pub(crate) fn clear_away(&mut self) {
+    pub(crate) fn clear_left_ring(&mut self) {
         self.away = 0;
         self.refused.clear();
     }
 
     /// Records that tombstones were collected in `slot` since this node left the ring. Other nodes therefore
     /// refuse its old records in that slot.
-    pub(crate) fn refuse(&mut self, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn mark_slot_refused(&mut self, slot: u8, gc_epoch: GcEpoch) {
         let told = self.refused.entry(slot).or_default();
         *told = gc_epoch.max(*told);
     }
@@ -92,26 +92,26 @@ impl GcEpochs {
     /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
     /// this node's old records, so a node that has left the ring may use the newer value that others
     /// reported.
-    pub(crate) fn of_requests(&self, slot: u8) -> GcEpoch {
+    pub(crate) fn epoch_for_requests(&self, slot: u8) -> GcEpoch {
         let told = self.refused.get(&slot).copied().unwrap_or_default();
         self.of(slot).max(told)
     }
 
     /// True if other nodes refuse this node's old records in `slot`, because they have collected tombstones
     /// there since this node left the ring.
-    pub(crate) fn is_refused(&self, slot: u8) -> bool {
+    pub(crate) fn is_slot_refused(&self, slot: u8) -> bool {
         self.refused.contains_key(&slot)
     }
 
     /// True if this node may adopt another node's GC epoch. It may if it has not
     /// left the ring, or if no tombstones were collected since it left.
     pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
-        self.away == 0 || gc_epoch.collected_in().get() < self.away
+        self.away == 0 || gc_epoch.last_gc_ring_epoch().get() < self.away
     }
 
     /// Prepares to raise the GC epoch of `slot` to `gc_epoch`. Returns all GC epochs, encoded. The caller
     /// must store them durably before it calls `raise`.
-    pub(crate) fn plan(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
+    pub(crate) fn prepare_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
         let planned = &mut self.planned[usize::from(slot)];
         *planned = gc_epoch.max(*planned);
         self.to_bytes()
@@ -119,15 +119,15 @@ impl GcEpochs {
 
     /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
     /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `raise_all`.
-    pub(crate) fn plan_all(&mut self, epoch: RingEpoch) -> Bytes {
+    pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
         for planned in &mut self.planned {
             *planned = planned.after_suspension(epoch).max(*planned);
         }
         self.to_bytes()
     }
 
-    /// Puts the GC epochs that [`plan_all`](Self::plan_all) has prepared into force. Returns the slots whose
-    /// GC epoch has risen.
+    /// Puts the GC epochs that [`prepare_raise_all`](Self::prepare_raise_all) has prepared into force.
+    /// Returns the slots whose GC epoch has risen.
     pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
         slots.retain(|slot| self.raise(*slot, self.of(*slot).after_suspension(epoch)));
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_gc_epoch_counts_once_it_is_durable() {
         let mut gc_epochs = GcEpochs::default();
-        let record = gc_epochs.plan(7, GcEpoch::new(5));
+        let record = gc_epochs.prepare_raise(7, GcEpoch::new(5));
         assert_eq!(gc_epochs.of(7).get(), 0);
         assert_eq!(GcEpochs::from_bytes(&record).unwrap().of(7).get(), 5);
         assert!(gc_epochs.raise(7, GcEpoch::new(5)));
@@ -195,8 +195,8 @@ mod tests {
     #[test]
     fn records_written_one_after_the_other_never_go_back() {
         let mut gc_epochs = GcEpochs::default();
-        gc_epochs.plan(7, GcEpoch::new(5));
-        let record = gc_epochs.plan(8, GcEpoch::new(3));
+        gc_epochs.prepare_raise(7, GcEpoch::new(5));
+        let record = gc_epochs.prepare_raise(8, GcEpoch::new(3));
         let read = GcEpochs::from_bytes(&record).unwrap();
         assert_eq!((read.of(7).get(), read.of(8).get()), (5, 3));
     }
@@ -205,8 +205,8 @@ mod tests {
     fn all_slots_can_be_raised_at_once() {
         let mut gc_epochs = GcEpochs::default();
         let high = GcEpoch::ZERO.next(RingEpoch::new(9));
-        gc_epochs.plan(7, high);
-        let record = gc_epochs.plan_all(RingEpoch::new(4));
+        gc_epochs.prepare_raise(7, high);
+        let record = gc_epochs.prepare_raise_all(RingEpoch::new(4));
         let read = GcEpochs::from_bytes(&record).unwrap();
         assert_eq!((read.of(7), read.of(8).get()), (high, 4 << 32));
         assert_eq!(gc_epochs.raise_all(RingEpoch::new(4)).len(), SLOTS);
@@ -227,8 +227,8 @@ mod tests {
         let before = GcEpoch::new(7).next(RingEpoch::new(2));
         let since = GcEpoch::new(7).next(RingEpoch::new(3));
         assert!(gc_epochs.may_adopt(since));
-        gc_epochs.leave(RingEpoch::new(3));
-        gc_epochs.leave(RingEpoch::new(9));
+        gc_epochs.mark_left_ring(RingEpoch::new(3));
+        gc_epochs.mark_left_ring(RingEpoch::new(9));
         assert!(gc_epochs.may_adopt(before) && !gc_epochs.may_adopt(since));
         // Suspending a member raises the GC epoch too, but the GC epoch must still encode the
         // ring epoch of the last tombstone collection.
@@ -241,21 +241,21 @@ mod tests {
         };
         assert!(gc_epochs.may_adopt(suspended(before)));
         assert!(!gc_epochs.may_adopt(suspended(since)));
-        gc_epochs.refuse(7, since);
+        gc_epochs.mark_slot_refused(7, since);
         assert_eq!(
-            (gc_epochs.of(7), gc_epochs.of_requests(7)),
+            (gc_epochs.of(7), gc_epochs.epoch_for_requests(7)),
             (GcEpoch::ZERO, since)
         );
-        gc_epochs.clear_away();
+        gc_epochs.clear_left_ring();
         assert!(gc_epochs.may_adopt(since));
     }
 
     #[test]
     fn any_damage_is_noticed() {
         let mut gc_epochs = GcEpochs::default();
-        gc_epochs.leave(RingEpoch::new(3));
-        let good = gc_epochs.plan(255, GcEpoch::new(u64::MAX));
-        assert!(GcEpochs::from_bytes(&good).unwrap().is_away());
+        gc_epochs.mark_left_ring(RingEpoch::new(3));
+        let good = gc_epochs.prepare_raise(255, GcEpoch::new(u64::MAX));
+        assert!(GcEpochs::from_bytes(&good).unwrap().has_left_ring());
         for at in 0..good.len() {
             let mut bad = good.to_vec();
             bad[at] ^= 0x10;

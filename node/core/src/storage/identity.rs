@@ -115,7 +115,7 @@ pub fn start(
         });
     }
     let copied = before.is_some_and(|before| before.node != node);
-    let mark = mark_of(fresh_uuid);
+    let mark = incarnation_mark(fresh_uuid);
     let starts = before.map_or(1, |before| before.starts + 1);
     let identity = match before {
         Some(before) if !amnesia && !copied => Identity {
@@ -130,7 +130,7 @@ pub fn start(
         _ => Identity {
             rebuilding: amnesia || copied,
             starts,
-            ..Identity::first(cluster, node, fresh_uuid)
+            ..Identity::for_first_boot(cluster, node, fresh_uuid)
         },
     };
     let mut writes = vec![identity.to_write()];
@@ -142,7 +142,7 @@ pub fn start(
             QuarantineReason::Lossy
         }));
         // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
-        writes.push(trees::unseal());
+        writes.push(trees::invalidate_trees());
     }
     if amnesia {
         // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
@@ -155,12 +155,12 @@ pub fn start(
     Ok((identity, writes))
 }
 
-fn mark_of(random: NodeUuid) -> u64 {
+fn incarnation_mark(random: NodeUuid) -> u64 {
     (random.get() >> 64) as u64
 }
 
 impl Identity {
-    fn first(cluster: u128, node: NodeId, uuid: NodeUuid) -> Self {
+    fn for_first_boot(cluster: u128, node: NodeId, uuid: NodeUuid) -> Self {
         Self {
             cluster,
             node,
@@ -170,7 +170,7 @@ impl Identity {
             lease_start: 1,
             lease_end: 1 + EPOCH_LEASE,
             rebuilding: false,
-            incarnations: Incarnations::default().and(mark_of(uuid)),
+            incarnations: Incarnations::default().and(incarnation_mark(uuid)),
         }
     }
 
@@ -190,7 +190,7 @@ impl Identity {
         Self {
             rebuilding: true,
             starts: self.starts,
-            ..Self::first(self.cluster, self.node, uuid)
+            ..Self::for_first_boot(self.cluster, self.node, uuid)
         }
     }
 
@@ -214,7 +214,7 @@ fn encode(identity: &Identity) -> Bytes {
         out.put_u64_le(identity.lease_end);
         out.put_u8(u8::from(identity.rebuilding));
         out.put_u64_le(identity.node.get());
-        identity.incarnations.put(out);
+        identity.incarnations.encode_into(out);
     })
 }
 
@@ -238,7 +238,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
-        incarnations: Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?,
+        incarnations: Incarnations::decode_from(&mut rest).ok_or(IdentityError::Damaged)?,
     };
     if rest.is_empty() && (1..=u64::MAX / 2).contains(&lease_end) {
         Ok(identity)
@@ -275,7 +275,7 @@ mod tests {
         for lease_end in [0, u64::MAX] {
             let bytes = encode(&Identity {
                 lease_end,
-                ..Identity::first(1, ME, UUID)
+                ..Identity::for_first_boot(1, ME, UUID)
             });
             assert_eq!(
                 start(Some(&bytes), 1, ME, false, OTHER),

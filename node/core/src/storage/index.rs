@@ -49,7 +49,7 @@ const BUILT: Format = Format {
 };
 
 /// Returns the write that stores which indexes this node has built.
-pub(crate) fn store_built(ids: &BTreeSet<u64>) -> Write {
+pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>) -> Write {
     let value = BUILT.encode(|out| out.extend(ids.iter().flat_map(|id| id.to_le_bytes())));
     Write::meta(META_BUILT_KEY, value)
 }
@@ -75,7 +75,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
         return vec![vec![SKIPPED.into()]; indexes.len()];
     }
     let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
-    let fields = json::fields(value, &pointers);
+    let fields = json::extract_fields(value, &pointers);
     indexes
         .iter()
         .zip(&fields)
@@ -83,7 +83,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
         .collect()
 }
 
-fn elements(json: &RawValue) -> Option<Vec<&RawValue>> {
+fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
     serde_json::from_str(Some(json.get()).filter(|text| text.starts_with('['))?).ok()
 }
 
@@ -93,7 +93,7 @@ fn terms_of(index: &IndexInfo, field: &json::Field<'_>) -> Vec<Vec<u8>> {
         return vec![SKIPPED.into()];
     };
     let mut fields = field
-        .and_then(elements)
+        .and_then(array_elements)
         .unwrap_or_else(|| Vec::from_iter(field));
     fields.retain(|field| field.get() != "null");
     let term = |field: &&RawValue| match index.kind {
@@ -182,7 +182,7 @@ pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
 }
 
 /// Returns the entries of one value of a record.
-pub(crate) fn entries(indexes: &[IndexInfo], key: &RecordKey, value: &[u8]) -> Vec<Bytes> {
+pub(crate) fn entries_of_value(indexes: &[IndexInfo], key: &RecordKey, value: &[u8]) -> Vec<Bytes> {
     let mut entries = Vec::new();
     for (index, terms) in indexes.iter().zip(terms_by_index(indexes, value)) {
         entries.extend(terms.iter().map(|term| entry(index.id, term, key)));

@@ -34,13 +34,13 @@ thread_local! {
 
 /// Returns the field that a pointer names.
 pub fn field<'a>(document: &'a [u8], pointer: &str) -> Field<'a> {
-    fields(document, &[pointer]).swap_remove(0)
+    extract_fields(document, &[pointer]).swap_remove(0)
 }
 
 /// Returns one field for each pointer. If an object repeats a name, the last one counts.
-pub(crate) fn fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<Field<'a>> {
+pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<Field<'a>> {
     match str::from_utf8(document) {
-        Ok(json) => resolve(json, pointers),
+        Ok(json) => resolve_pointers(json, pointers),
         Err(error) => vec![Err(BadJson::new(error)); pointers.len()],
     }
 }
@@ -59,20 +59,20 @@ struct Branch<'a, 'p> {
 }
 
 /// Recurses once for each name of the longest pointer, however deep the document is.
-fn resolve<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
+fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     #[cfg(test)]
     PARSED_BYTES.set(PARSED_BYTES.get() + json.len());
     // An empty pointer names `json` itself. The branches overwrite the results of all others.
     let itself = pointers.contains(&"").then(|| serde_json::from_str(json));
     let mut fields = vec![itself.transpose().map_err(BadJson::new); pointers.len()];
-    let mut branches = branches(pointers);
+    let mut branches = group_pointers(pointers);
     if branches.is_empty() {
         return fields;
     }
     let parsed = find_children(json, &mut branches).map_err(BadJson::new);
     for branch in branches {
         let found = match parsed.clone().map(|()| branch.child) {
-            Ok(Some(child)) => resolve(child.get(), &branch.rests),
+            Ok(Some(child)) => resolve_pointers(child.get(), &branch.rests),
             nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.slots.len()],
         };
         for (slot, field) in branch.slots.into_iter().zip(found) {
@@ -83,7 +83,7 @@ fn resolve<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
 }
 
 /// Groups the pointers by their first name.
-fn branches<'a, 'p>(pointers: &[&'p str]) -> Vec<Branch<'a, 'p>> {
+fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<Branch<'a, 'p>> {
     let mut branches: Vec<Branch<'a, 'p>> = Vec::new();
     for (slot, pointer) in pointers.iter().enumerate() {
         let Some(path) = pointer.strip_prefix('/') else {
@@ -183,12 +183,12 @@ mod tests {
         ) {
             let pointers: Vec<&str> = pointers.iter().map(String::as_str).collect();
             let tree: Value = serde_json::from_str(&document).unwrap();
-            for (pointer, field) in pointers.iter().zip(fields(document.as_bytes(), &pointers)) {
+            for (pointer, field) in pointers.iter().zip(extract_fields(document.as_bytes(), &pointers)) {
                 let field = field.unwrap().map(|field| field.get().parse::<Value>().unwrap());
                 prop_assert_eq!(field.as_ref(), tree.pointer(pointer));
             }
             let broken = document + "]";
-            prop_assert!(fields(broken.as_bytes(), &pointers).iter().all(Result::is_err));
+            prop_assert!(extract_fields(broken.as_bytes(), &pointers).iter().all(Result::is_err));
         }
     }
 }

@@ -36,7 +36,7 @@ impl Format {
         // Check the version before the checksum: a later release may use another checksum.
         match split(bytes) {
             Some((version, _)) if version > self.version => Err(BadMetadata::Newer(version)),
-            _ => match checked(bytes).and_then(split) {
+            _ => match verify_checksum(bytes).and_then(split) {
                 Some((version, body)) if version == self.version => Ok(body),
                 Some(_) | None => Err(BadMetadata::Damaged),
             },
@@ -51,7 +51,7 @@ pub(crate) fn with_checksum(mut out: BytesMut) -> Bytes {
 }
 
 /// Verifies the trailing CRC-32C, and returns the bytes before it. None if the checksum is wrong.
-pub(crate) fn checked(bytes: &[u8]) -> Option<&[u8]> {
+pub(crate) fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (body, crc) = bytes.split_last_chunk()?;
     (crc32c::crc32c(body).to_le_bytes() == *crc).then_some(body)
 }

@@ -82,7 +82,7 @@ impl RecordLayout {
     }
 
     /// True if `bytes` end with exactly the listed pieces.
-    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
+    pub(super) fn has_intact_pieces(&self, bytes: &[u8]) -> bool {
         let end = self
             .pieces
             .last()
@@ -118,10 +118,12 @@ pub(crate) fn has_any(record: &[u8]) -> bool {
 
 /// Returns the keys in [`Table::Pieces`] that a record lists. `key` is its key in [`Table::Objects`].
 pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
-    listed(record).into_iter().map(|piece| piece.key(key))
+    listed_pieces(record)
+        .into_iter()
+        .map(|piece| piece.key(key))
 }
 
-fn listed(record: &[u8]) -> SmallVec<[Piece; 2]> {
+fn listed_pieces(record: &[u8]) -> SmallVec<[Piece; 2]> {
     RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |division| division.pieces)
 }
 
@@ -134,7 +136,7 @@ pub fn writes<'a>(
     new: Option<&Bytes>,
     earlier: impl Iterator<Item = &'a [u8]>,
 ) -> Vec<Write> {
-    let earlier: SmallVec<[_; 2]> = earlier.map(listed).collect();
+    let earlier: SmallVec<[_; 2]> = earlier.map(listed_pieces).collect();
     let division = new.and_then(|new| RecordLayout::of(new));
     let pieces = division
         .as_ref()

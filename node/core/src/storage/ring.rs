@@ -85,12 +85,12 @@ impl StoredRing {
     }
 
     /// Why the node is moving all its records into quarantine; `None` if it is not.
-    pub(crate) const fn quarantine(&self) -> Option<QuarantineReason> {
+    pub(crate) const fn quarantine_reason(&self) -> Option<QuarantineReason> {
         self.quarantine
     }
 
     /// Returns the stored cluster configuration, or else the one that follows from the `founding` ring.
-    pub(crate) fn in_force(&self, founding: &Ring) -> Arc<ClusterConfig> {
+    pub(crate) fn current_config(&self, founding: &Ring) -> Arc<ClusterConfig> {
         let stored = self.config.clone();
         Arc::new(stored.unwrap_or_else(|| ClusterConfig::founding(founding.clone())))
     }

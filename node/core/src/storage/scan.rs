@@ -74,7 +74,7 @@ impl StoreRange {
     }
 
     /// Takes `key` out of the range, with all that a scan in this order meets before it.
-    pub(crate) fn pass(&mut self, key: &Bytes, order: ScanOrder) {
+    pub(crate) fn advance_past(&mut self, key: &Bytes, order: ScanOrder) {
         match order {
             ScanOrder::Ascending => self.start = successor(key).max(self.start.clone()),
             ScanOrder::Descending => self.end_before(key.clone()),
@@ -146,7 +146,7 @@ const STRETCH_BITS: u32 = 16;
 /// A bitmap with a bit for each stretch of the token space.
 type Stretches = [u64; (1 << STRETCH_BITS) / 64];
 
-const fn stretch_of(token: u64) -> usize {
+const fn token_bitmap_index(token: u64) -> usize {
     (token >> (64 - STRETCH_BITS)) as usize
 }
 
@@ -164,7 +164,7 @@ pub(crate) struct Occupancy {
 impl Occupancy {
     /// Adds a record that is stored, or may be soon.
     pub(crate) fn insert(&mut self, key: &RecordKey) {
-        let stretch = stretch_of(key.token);
+        let stretch = token_bitmap_index(key.token);
         let word = stretch / 64;
         let bit = 1 << (stretch % 64);
         let none = || Arc::new([0; _]);
@@ -176,17 +176,19 @@ impl Occupancy {
 
     /// Records that a scan has shown all records with tokens below `end` to [`insert`](Self::insert). `None`
     /// stands for the end of the token space.
-    pub(crate) fn complete_below(&mut self, end: Option<u64>) {
-        self.known = self.known.max(end.map_or(1 << STRETCH_BITS, stretch_of));
+    pub(crate) fn mark_scanned_below(&mut self, end: Option<u64>) {
+        self.known = self
+            .known
+            .max(end.map_or(1 << STRETCH_BITS, token_bitmap_index));
     }
 
     /// Forgets the buckets that `is_dropped`.
-    pub(crate) fn forget(&mut self, is_dropped: impl Fn(BucketId) -> bool) {
+    pub(crate) fn forget_buckets(&mut self, is_dropped: impl Fn(BucketId) -> bool) {
         self.buckets.retain(|bucket, _| !is_dropped(*bucket));
     }
 
     /// Returns the filter for a scan of the records that a bucket has now.
-    pub(crate) fn only(&self, bucket: BucketId) -> BucketFilter {
+    pub(crate) fn filter_for_bucket(&self, bucket: BucketId) -> BucketFilter {
         BucketFilter {
             bucket,
             stretches: self.buckets.get(&bucket).cloned(),
@@ -229,7 +231,7 @@ impl BucketFilter {
             let is_set = |bits: &Arc<Stretches>| bits[stretch / 64] >> (stretch % 64) & 1 == 1;
             self.known <= *stretch || self.stretches.as_ref().is_some_and(is_set)
         };
-        let stretch = (stretch_of(token)..1 << STRETCH_BITS).find(may_hold)?;
+        let stretch = (token_bitmap_index(token)..1 << STRETCH_BITS).find(may_hold)?;
         let token = token.max((stretch as u64) << (64 - STRETCH_BITS));
         let first = RecordKey::new(token, self.bucket, Bytes::new()).store_key();
         Some(first.max(from.clone()))
@@ -266,8 +268,8 @@ mod tests {
             for record in records.iter().filter(|record| record.0 < known) {
                 occupancy.insert(&key(record));
             }
-            occupancy.complete_below(Some(known << 48));
-            let only = occupancy.only(BucketId(1));
+            occupancy.mark_scanned_below(Some(known << 48));
+            let only = occupancy.filter_for_bucket(BucketId(1));
             let keys: Vec<Bytes> = records.iter().map(|record| key(record).store_key()).collect();
             for (at, from) in keys.iter().enumerate() {
                 let next = only.next(from).unwrap();
@@ -282,8 +284,8 @@ mod tests {
         let mut occupancy = Occupancy::default();
         let record = RecordKey::new(7 << 60, BucketId(1), Bytes::new());
         occupancy.insert(&record);
-        occupancy.complete_below(None);
-        let only = occupancy.only(BucketId(1));
+        occupancy.mark_scanned_below(None);
+        let only = occupancy.filter_for_bucket(BucketId(1));
         assert_eq!(only.next(&Bytes::new()), Some(record.store_key()));
         assert_eq!(only.next(&RecordKey::first(8 << 60).store_key()), None);
     }

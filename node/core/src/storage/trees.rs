@@ -30,7 +30,7 @@ pub(crate) enum TreeItem {
 
 /// Returns the write that stores a Merkle leaf's hashes, one for each replica count (placement). `None`
 /// marks the hashes as unknown.
-pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
+pub(crate) fn put_leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let table = Table::Trees;
     let key = Bytes::copy_from_slice(&leaf.to_be_bytes());
     let is_known = sums.is_some();
@@ -48,7 +48,10 @@ pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)
 
 /// Returns the write that stores the *seal*: the entry which declares that every stored Merkle leaf is
 /// either correct or marked as unknown.
-pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = (u64, Placement)>) -> Write {
+pub(crate) fn mark_trees_valid(
+    check: u64,
+    buckets: impl Iterator<Item = (u64, Placement)>,
+) -> Write {
     let mut value = BytesMut::new();
     value.put_u8(VERSION);
     value.put_u64_le(check);
@@ -65,7 +68,7 @@ pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = (u64, Placement)>) 
 
 /// Returns the write that invalidates the stored Merkle trees, so that the next start rebuilds them from
 /// the records. Every batch that changes records without their leaves must include this write.
-pub(crate) fn unseal() -> Write {
+pub(crate) fn invalidate_trees() -> Write {
     Write::Delete {
         table: Table::Trees,
         key: Bytes::from_static(SEAL_KEY),
@@ -108,13 +111,13 @@ mod tests {
     #[test]
     fn items_have_these_bytes() {
         let by_placement = [(Placement::new(2), 5), (Placement::new(3), 0x0102)];
-        let (key, value) = stored(leaf(0x1_0203, Some(by_placement.into_iter())));
+        let (key, value) = stored(put_leaf(0x1_0203, Some(by_placement.into_iter())));
         assert_eq!(key[..], [0, 1, 2, 3]);
         let sums = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], sums);
         let item = TreeItem::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
-        let (key, value) = stored(seal(7, [(9, Placement::new(3))].into_iter()));
+        let (key, value) = stored(mark_trees_valid(7, [(9, Placement::new(3))].into_iter()));
         assert_eq!(key[..], [0]);
         assert_eq!(
             value[..],

@@ -142,7 +142,7 @@ impl Block {
     }
 
     /// Returns this block's leaves whose sum of record hashes is not zero, in ascending order.
-    fn used(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
+    fn nonzero_leaves(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         let words = (0_u32..).step_by(64).zip(self.used);
         let used = words.flat_map(|(first, mut bits)| {
             std::iter::from_fn(move || {
@@ -249,7 +249,7 @@ impl Trie {
         let blocks = (span.first >> BLOCK_BITS)..=end;
         let blocks = blocks.filter_map(|at| Some((at, self.blocks[at as usize].as_ref()?)));
         let leaves = blocks.flat_map(|(at, block)| {
-            let used = block.used();
+            let used = block.nonzero_leaves();
             used.map(move |(within, sum)| (at << BLOCK_BITS | within, sum))
         });
         leaves.filter(move |(leaf, _)| span.first <= *leaf && *leaf < span.end)

@@ -135,11 +135,11 @@ impl Admission {
         &self.ports[port as usize]
     }
 
-    pub(super) const fn served(&self, port: Port) -> usize {
+    pub(super) const fn authenticated_count(&self, port: Port) -> usize {
         self.port(port).users.total
     }
 
-    pub(super) const fn unauthenticated(&self, port: Port) -> usize {
+    pub(super) const fn unauthenticated_count(&self, port: Port) -> usize {
         self.port(port).addresses.total
     }
 
@@ -160,9 +160,9 @@ impl Admission {
     }
 
     /// True if a TCP port may accept a connection now. Otherwise tries to free a socket.
-    pub(super) fn make_socket(&mut self, port: Port, now: Instant) -> bool {
-        let crowded = self.crowded(port);
-        if let Some((count, oldest)) = self.heaviest(crowded, |port| &port.addresses) {
+    pub(super) fn make_room_for_socket(&mut self, port: Port, now: Instant) -> bool {
+        let crowded = self.ports_out_of_sockets(port);
+        if let Some((count, oldest)) = self.largest_account(crowded, |port| &port.addresses) {
             let grace = if count > ADDRESS_ALLOWANCE {
                 SHORT_GRACE
             } else {
@@ -176,16 +176,16 @@ impl Admission {
     }
 
     /// True if a QUIC handshake may begin, if need be in place of another.
-    pub(super) fn make_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
-        let crowded = self.crowded(Port::Quic);
-        let Some((count, oldest)) = self.heaviest(crowded, |port| &port.addresses) else {
+    pub(super) fn make_room_for_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
+        let crowded = self.ports_out_of_sockets(Port::Quic);
+        let Some((count, oldest)) = self.largest_account(crowded, |port| &port.addresses) else {
             return true;
         };
         let own = self
             .port(Port::Quic)
             .addresses
             .ranks
-            .get(&network(address))
+            .get(&network_prefix(address))
             .map_or(0, BTreeSet::len);
         let replaces = own < count.min(ADDRESS_ALLOWANCE) || oldest.since + GRACE <= now;
         if replaces {
@@ -195,13 +195,13 @@ impl Admission {
     }
 
     /// The ports of which one must close a connection before `port` accepts another.
-    fn crowded(&self, port: Port) -> &'static [Port] {
-        let spare = self.limits.spare(port);
+    fn ports_out_of_sockets(&self, port: Port) -> &'static [Port] {
+        let spare = self.limits.unauthenticated_extra(port);
         let sockets = self.port(Port::Http).open + self.port(Port::Redis).open;
-        if self.port(port).open >= self.limits.of(port) + spare
-            || self.lacks_memory(self.unauthenticated(port))
+        if self.port(port).open >= self.limits.max_for_port(port) + spare
+            || self.lacks_memory(self.unauthenticated_count(port))
         {
-            port.alone()
+            port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets + 2 * spare {
             Port::TCP
         } else {
@@ -210,13 +210,13 @@ impl Admission {
     }
 
     /// The ports of which one must give up a slot before a user gets one on `port`.
-    fn full(&self, port: Port) -> &'static [Port] {
+    fn ports_out_of_slots(&self, port: Port) -> &'static [Port] {
         let users = &self.port(port).users;
-        let sockets = self.served(Port::Http) + self.served(Port::Redis);
-        if users.total >= self.limits.of(port)
+        let sockets = self.authenticated_count(Port::Http) + self.authenticated_count(Port::Redis);
+        if users.total >= self.limits.max_for_port(port)
             || (port == Port::Http && self.lacks_memory(users.idle))
         {
-            port.alone()
+            port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets {
             Port::TCP
         } else {
@@ -225,7 +225,7 @@ impl Admission {
     }
 
     /// Of the account with the most connections on one of `ports`: their number, and the first to evict.
-    fn heaviest<K: Ord>(
+    fn largest_account<K: Ord>(
         &self,
         ports: &[Port],
         accounts: impl Fn(&PortAccounts) -> &Accounts<K>,
@@ -252,7 +252,7 @@ impl Admission {
         };
         let admitted = Admitted {
             port,
-            network: network(address),
+            network: network_prefix(address),
             account: Account::Address,
             busy: 0,
             since: now,
@@ -272,7 +272,7 @@ impl Admission {
     }
 
     /// Gives a connection a slot of `user`. One that has a slot of another user keeps that slot.
-    pub(super) fn claim(
+    pub(super) fn claim_user_slot(
         &mut self,
         id: ConnectionId,
         user: &str,
@@ -282,7 +282,7 @@ impl Admission {
         match &admitted.account {
             Account::User(name) if **name == *user => return Ok(()),
             Account::User(_) => {}
-            Account::Address => self.make_slot(admitted.port, user, now)?,
+            Account::Address => self.make_room_for_user(admitted.port, user, now)?,
             Account::Nobody => return Err(PortFull),
         }
         self.update(id, |admitted| {
@@ -292,9 +292,9 @@ impl Admission {
         Ok(())
     }
 
-    fn make_slot(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
-        let full = self.full(port);
-        let Some((most, first)) = self.heaviest(full, |port| &port.users) else {
+    fn make_room_for_user(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
+        let full = self.ports_out_of_slots(port);
+        let Some((most, first)) = self.largest_account(full, |port| &port.users) else {
             return Ok(());
         };
         let held = full
@@ -325,14 +325,14 @@ impl Admission {
         if evicted.is_busy {
             self.abort(evicted.id);
         } else {
-            self.release(evicted.id, now);
+            self.release_user_slot(evicted.id, now);
             self.admitted[&evicted.id].signals.closing.cancel();
         }
         Ok(())
     }
 
     /// Takes a connection's slot away. If it is slow to close, it is aborted like any unauthenticated one.
-    pub(super) fn release(&mut self, id: ConnectionId, now: Instant) {
+    pub(super) fn release_user_slot(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
             admitted.account = Account::Address;
             admitted.since = now;
@@ -340,12 +340,12 @@ impl Admission {
     }
 
     /// Takes a member's connection out of all limits.
-    pub(super) fn exempt(&mut self, id: ConnectionId) {
+    pub(super) fn exempt_from_limits(&mut self, id: ConnectionId) {
         self.update(id, |admitted| admitted.account = Account::Nobody);
     }
 
     /// Adds `change` to the requests and answers in progress on a connection.
-    pub(super) fn count_busy(&mut self, id: ConnectionId, change: isize, now: Instant) {
+    pub(super) fn adjust_busy_count(&mut self, id: ConnectionId, change: isize, now: Instant) {
         self.update(id, |admitted| {
             admitted.busy = admitted.busy.saturating_add_signed(change);
             // Requests without a token must not extend the time to authenticate.
@@ -356,7 +356,7 @@ impl Admission {
     }
 
     /// Pauses the login timer of an unauthenticated connection, because the node makes it wait.
-    pub(super) fn pause(&mut self, id: ConnectionId, now: Instant) {
+    pub(super) fn pause_login_timer(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
             if admitted.timer_pauses < TIMER_PAUSES_MAX {
                 admitted.timer_pauses += 1;
@@ -365,7 +365,7 @@ impl Admission {
         });
     }
 
-    pub(super) fn resume(&mut self, id: ConnectionId, now: Instant) {
+    pub(super) fn resume_login_timer(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
             if let Some(began) = admitted.waits_since.take() {
                 admitted.since += now - began;
@@ -374,7 +374,7 @@ impl Admission {
     }
 
     /// Closes the connections that have not authenticated in time.
-    pub(super) fn expire(&self, now: Instant) {
+    pub(super) fn expire_unauthenticated(&self, now: Instant) {
         let unauthenticated = self
             .ports
             .iter()
@@ -423,7 +423,7 @@ impl Admission {
 }
 
 impl Admitted {
-    const fn rank(&self, id: ConnectionId) -> EvictionRank {
+    const fn eviction_rank(&self, id: ConnectionId) -> EvictionRank {
         EvictionRank {
             is_busy: self.busy > 0 && matches!(self.account, Account::User(_)),
             since: self.since,
@@ -436,8 +436,10 @@ impl PortAccounts {
     fn insert(&mut self, id: ConnectionId, admitted: &Admitted) {
         self.open += 1;
         match &admitted.account {
-            Account::Address => self.addresses.insert(admitted.network, admitted.rank(id)),
-            Account::User(name) => self.users.insert(name.clone(), admitted.rank(id)),
+            Account::Address => self
+                .addresses
+                .insert(admitted.network, admitted.eviction_rank(id)),
+            Account::User(name) => self.users.insert(name.clone(), admitted.eviction_rank(id)),
             Account::Nobody => {}
         }
     }
@@ -445,8 +447,10 @@ impl PortAccounts {
     fn remove(&mut self, id: ConnectionId, admitted: &Admitted) {
         self.open -= 1;
         match &admitted.account {
-            Account::Address => self.addresses.remove(&admitted.network, admitted.rank(id)),
-            Account::User(name) => self.users.remove(name, admitted.rank(id)),
+            Account::Address => self
+                .addresses
+                .remove(&admitted.network, admitted.eviction_rank(id)),
+            Account::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
             Account::Nobody => {}
         }
     }
@@ -491,7 +495,7 @@ impl<K: Ord> Accounts<K> {
 }
 
 /// Returns what counts as one address. A host with IPv6 can choose among all addresses of its /64.
-const fn network(address: IpAddr) -> IpAddr {
+const fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
         address @ IpAddr::V4(_) => address,
@@ -525,7 +529,7 @@ mod tests {
     ) -> Vec<(ConnectionId, CloseSignals)> {
         let open = || {
             let (id, signals) = all.open(port, HERE, now);
-            all.claim(id, user, now)
+            all.claim_user_slot(id, user, now)
                 .inspect_err(|_| all.close(id))
                 .ok()?;
             Some((id, signals))
@@ -537,7 +541,7 @@ mod tests {
     fn a_user_alone_fills_a_port_and_gives_half_to_another() {
         for port in [Port::Http, Port::Redis, Port::Quic] {
             let (mut all, now) = with_files(1_024);
-            let limit = all.limits.of(port);
+            let limit = all.limits.max_for_port(port);
             let first = fill(&mut all, port, "first", now);
             assert_eq!(first.len(), limit);
             assert_eq!(fill(&mut all, port, "second", now).len(), limit / 2);
@@ -545,7 +549,10 @@ mod tests {
             let closed = first
                 .iter()
                 .filter(|(_, signals)| signals.closing.is_cancelled());
-            assert_eq!((closed.count(), all.served(port)), (limit / 2, limit));
+            assert_eq!(
+                (closed.count(), all.authenticated_count(port)),
+                (limit / 2, limit)
+            );
         }
     }
 
@@ -553,7 +560,7 @@ mod tests {
     fn a_user_replaces_only_its_idle_http_connections() {
         let (mut all, now) = with_files(1_024);
         let open = fill(&mut all, Port::Http, "user", now);
-        all.count_busy(open[0].0, 1, now);
+        all.adjust_busy_count(open[0].0, 1, now);
         assert_eq!(
             fill(&mut all, Port::Http, "user", now + IDLE_MIN).len(),
             open.len() - 1
@@ -568,33 +575,36 @@ mod tests {
         let (_, modest) = all.open(Port::Http, THERE, now);
         let (id, oldest) = all.open(Port::Redis, HERE, now);
         for port in [Port::Redis, Port::Http] {
-            while all.make_socket(port, now) {
+            while all.make_room_for_socket(port, now) {
                 all.open(port, HERE, now);
             }
         }
         assert_eq!(
             all.admitted.len(),
-            all.limits.sockets + 2 * all.limits.spare(Port::Http)
+            all.limits.sockets + 2 * all.limits.unauthenticated_extra(Port::Http)
         );
         assert!(!oldest.closing.is_cancelled());
-        assert!(!all.make_socket(Port::Http, now + GRACE));
+        assert!(!all.make_room_for_socket(Port::Http, now + GRACE));
         assert!(oldest.aborted.is_cancelled() && !modest.closing.is_cancelled());
         all.close(id);
-        assert!(all.make_socket(Port::Http, now + GRACE));
+        assert!(all.make_room_for_socket(Port::Http, now + GRACE));
     }
 
     #[test]
     fn unfinished_handshakes_keep_out_no_other_address_and_their_own_only_briefly() {
         let (mut all, now) = with_files(1_024);
         fill(&mut all, Port::Quic, "user", now);
-        while all.make_handshake(HERE, now) {
+        while all.make_room_for_handshake(HERE, now) {
             all.open(Port::Quic, HERE, now);
         }
         assert_eq!(
-            all.unauthenticated(Port::Quic),
-            all.limits.spare(Port::Quic)
+            all.unauthenticated_count(Port::Quic),
+            all.limits.unauthenticated_extra(Port::Quic)
         );
-        assert!(all.make_handshake(THERE, now) && all.make_handshake(HERE, now + GRACE));
+        assert!(
+            all.make_room_for_handshake(THERE, now)
+                && all.make_room_for_handshake(HERE, now + GRACE)
+        );
     }
 
     #[test]
@@ -602,15 +612,15 @@ mod tests {
         let (mut all, now) = with_files(1_024);
         let [unauthenticated_client, user, member] =
             [(); 3].map(|()| all.open(Port::Quic, HERE, now));
-        all.claim(user.0, "user", now).unwrap();
-        all.exempt(member.0);
-        all.count_busy(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
-        all.expire(now + LOGIN_TIMEOUT);
+        all.claim_user_slot(user.0, "user", now).unwrap();
+        all.exempt_from_limits(member.0);
+        all.adjust_busy_count(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
+        all.expire_unauthenticated(now + LOGIN_TIMEOUT);
         assert!(
             unauthenticated_client.1.closing.is_cancelled()
                 && !unauthenticated_client.1.aborted.is_cancelled()
         );
-        all.expire(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
+        all.expire_unauthenticated(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
         assert!(unauthenticated_client.1.aborted.is_cancelled());
         assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
     }
@@ -620,11 +630,11 @@ mod tests {
         let (mut all, mut now) = with_files(1_024);
         let (id, signals) = all.open(Port::Http, HERE, now);
         for is_closed in [false, false, true] {
-            all.pause(id, now);
+            all.pause_login_timer(id, now);
             now += LOGIN_TIMEOUT;
-            all.expire(now);
-            all.resume(id, now);
-            all.expire(now);
+            all.expire_unauthenticated(now);
+            all.resume_login_timer(id, now);
+            all.expire_unauthenticated(now);
             assert_eq!(signals.closing.is_cancelled(), is_closed);
         }
     }
@@ -637,7 +647,7 @@ mod tests {
             let idle = fill(&mut all, Port::Http, "user", now);
             assert_eq!(idle.len(), ALWAYS_ADMITTED);
             for (id, _) in idle {
-                all.count_busy(id, 1, now);
+                all.adjust_busy_count(id, 1, now);
             }
         }
     }

@@ -85,17 +85,17 @@ impl Connections {
     }
 
     /// The number of connections that count against the limit of a port: those of users.
-    pub(crate) fn served(&self, port: Port) -> usize {
-        self.table().admission.served(port)
+    pub(crate) fn authenticated_count(&self, port: Port) -> usize {
+        self.table().admission.authenticated_count(port)
     }
 
     /// The number of connections on a port that have no user yet.
-    pub(crate) fn unauthenticated(&self, port: Port) -> usize {
-        self.table().admission.unauthenticated(port)
+    pub(crate) fn unauthenticated_count(&self, port: Port) -> usize {
+        self.table().admission.unauthenticated_count(port)
     }
 
     /// The number of connections from other members. Looks at every connection.
-    pub(crate) fn members(&self) -> usize {
+    pub(crate) fn peer_count(&self) -> usize {
         let table = self.table();
         let users = table
             .entries
@@ -118,14 +118,14 @@ impl Connections {
     /// Ends the access of the users that `check` refuses, and returns them. Their connections close, except
     /// on the HTTP port: a proxy sends the requests of many users over one, so that only loses its user.
     /// Also closes the connections that have not authenticated in time.
-    pub(crate) fn sweep(
+    pub(crate) fn evict_invalid_users(
         &self,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) -> Vec<(Arc<User>, SocketAddr, BadCredential)> {
         let now = Instant::now();
         let mut ended = Vec::new();
         let ConnectionTable { entries, admission } = &mut *self.table();
-        admission.expire(now);
+        admission.expire_unauthenticated(now);
         // Thousands of connections share one token, which is checked once.
         let mut verdicts = FxHashMap::default();
         let mut refusal = |user: &Arc<User>| {
@@ -139,7 +139,7 @@ impl Connections {
                 continue;
             };
             ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
-            admission.release(*id, now);
+            admission.release_user_slot(*id, now);
             std::mem::take(&mut entry.access_ended).cancel();
             if entry.port != Port::Http {
                 entry.closing.cancel();
@@ -161,10 +161,14 @@ impl Connections {
 
     /// Waits until a port has a socket with which to serve or refuse one more connection. Meanwhile new
     /// clients wait in the listener's backlog. Cancel-safe; for one task on each port.
-    pub(crate) async fn socket_available(&self, port: Port) {
+    pub(crate) async fn wait_for_socket(&self, port: Port) {
         loop {
             let ended = self.ended.notified();
-            if self.table().admission.make_socket(port, Instant::now()) {
+            if self
+                .table()
+                .admission
+                .make_room_for_socket(port, Instant::now())
+            {
                 return;
             }
             let _ = timeout(EVICT_EVERY, ended).await;
@@ -172,10 +176,10 @@ impl Connections {
     }
 
     /// True if a QUIC handshake from this address may begin, if need be in place of another.
-    pub(crate) fn make_handshake(&self, address: SocketAddr) -> bool {
+    pub(crate) fn make_room_for_handshake(&self, address: SocketAddr) -> bool {
         self.table()
             .admission
-            .make_handshake(address.ip(), Instant::now())
+            .make_room_for_handshake(address.ip(), Instant::now())
     }
 
     /// Registers a new connection, for which the caller has made room.
@@ -209,11 +213,11 @@ impl Registration {
     pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.table();
         if user.proof == Proof::NodeCertificate {
-            table.admission.exempt(self.id);
+            table.admission.exempt_from_limits(self.id);
         } else {
             table
                 .admission
-                .claim(self.id, &user.principal.name, Instant::now())?;
+                .claim_user_slot(self.id, &user.principal.name, Instant::now())?;
         }
         let entry = table
             .entries
@@ -225,9 +229,13 @@ impl Registration {
 
     /// Awaits `turn`, a delay that the node imposes. It does not count towards the time to authenticate.
     pub(crate) async fn pause_login_timer<T>(&self, turn: impl Future<Output = T>) -> T {
-        self.table().admission.pause(self.id, Instant::now());
+        self.table()
+            .admission
+            .pause_login_timer(self.id, Instant::now());
         let outcome = turn.await;
-        self.table().admission.resume(self.id, Instant::now());
+        self.table()
+            .admission
+            .resume_login_timer(self.id, Instant::now());
         outcome
     }
 
@@ -250,10 +258,10 @@ impl Registration {
     }
 
     /// Marks the connection as busy until the guard is dropped.
-    pub(crate) fn busy(self: &Arc<Self>) -> Busy {
+    pub(crate) fn mark_busy(self: &Arc<Self>) -> Busy {
         self.table()
             .admission
-            .count_busy(self.id, 1, Instant::now());
+            .adjust_busy_count(self.id, 1, Instant::now());
         Busy(self.clone())
     }
 
@@ -267,7 +275,7 @@ impl Drop for Busy {
         self.0
             .table()
             .admission
-            .count_busy(self.0.id, -1, Instant::now());
+            .adjust_busy_count(self.0.id, -1, Instant::now());
     }
 }
 

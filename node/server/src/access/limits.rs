@@ -22,7 +22,7 @@ impl Port {
     /// The ports that share the open files.
     pub(super) const TCP: &[Self] = &[Self::Http, Self::Redis];
 
-    pub(super) const fn alone(self) -> &'static [Self] {
+    pub(super) const fn as_slice(self) -> &'static [Self] {
         match self {
             Self::Http => &[Self::Http],
             Self::Redis => &[Self::Redis],
@@ -58,7 +58,7 @@ impl ConnectionLimits {
     }
 
     /// The most connections on a port. HTTP and Redis each leave an eighth of the sockets to the other.
-    pub(crate) fn of(self, port: Port) -> usize {
+    pub(crate) fn max_for_port(self, port: Port) -> usize {
         let sockets = self.sockets - self.sockets / 8;
         match port {
             Port::Http => self.budget.http_connections().min(sockets),
@@ -68,7 +68,7 @@ impl ConnectionLimits {
     }
 
     /// How many unauthenticated connections a port takes beyond its limit.
-    pub(super) const fn spare(self, port: Port) -> usize {
+    pub(super) const fn unauthenticated_extra(self, port: Port) -> usize {
         match port {
             Port::Http | Port::Redis => self.spare,
             Port::Quic => SPARE_MAX,
@@ -76,8 +76,8 @@ impl ConnectionLimits {
     }
 
     /// The most HTTP requests that wait or stream. They leave some connections to the writes that wake them.
-    pub(crate) fn http_waiters(self) -> usize {
-        self.of(Port::Http) - self.of(Port::Http) / 16
+    pub(crate) fn http_waiters_max(self) -> usize {
+        self.max_for_port(Port::Http) - self.max_for_port(Port::Http) / 16
     }
 }
 
@@ -88,12 +88,12 @@ mod tests {
     #[test]
     fn the_smallest_memory_takes_ten_thousand_waiters_and_the_store_keeps_its_files() {
         let budget = MemoryBudget::new(None, None).unwrap();
-        assert!(ConnectionLimits::new(budget, 16_384).http_waiters() > 10_000);
+        assert!(ConnectionLimits::new(budget, 16_384).http_waiters_max() > 10_000);
         for files in [1_024, 4_096, 16_384, 1 << 20] {
             let limits = ConnectionLimits::new(budget, files);
             assert!(limits.store_files >= 512);
             assert!(limits.sockets + 2 * limits.spare + limits.store_files < files);
-            assert!(limits.http_waiters() < budget.limits().waiters_max / 3 * 2);
+            assert!(limits.http_waiters_max() < budget.core_limits().waiters_max / 3 * 2);
         }
     }
 }

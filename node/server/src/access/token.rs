@@ -26,7 +26,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use super::user::{Proof, User};
 use crate::{
-    config::{error::ServeError, files::key_file},
+    config::{error::ServeError, files::read_key_file},
     os::random::random,
     view::text::hex,
 };
@@ -68,19 +68,19 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    fn of(seed: [u8; 32]) -> Self {
+    fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
         Self { seed, pair }
     }
 
     /// Makes a new key. Fails if the system has no randomness.
     pub fn generate() -> io::Result<Self> {
-        random().map(Self::of).map_err(io::Error::other)
+        random().map(Self::from_seed).map_err(io::Error::other)
     }
 
     /// Reads a key from a private file that holds its [`secret_line`](Self::secret_line).
     pub fn load(path: &Path) -> Result<Self, ServeError> {
-        Ok(Self::of(key_file(path)?.secret))
+        Ok(Self::from_seed(read_key_file(path)?.secret))
     }
 
     /// Returns the content of the key's file.
@@ -112,12 +112,12 @@ impl SigningKey {
 }
 
 fn encode(key: &[u8; 32], signed: &[u8]) -> String {
-    let tagged = [signed, &tag(key, signed).to_le_bytes()].concat();
+    let tagged = [signed, &compute_mac(key, signed).to_le_bytes()].concat();
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
 }
 
 /// The tag is one integer, so that comparing it takes constant time.
-fn tag(key: &[u8; 32], signed: &[u8]) -> u64 {
+fn compute_mac(key: &[u8; 32], signed: &[u8]) -> u64 {
     let hash = blake3::keyed_hash(key, signed);
     u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
@@ -164,7 +164,7 @@ impl TokenVerifier {
         let key = self
             .keys
             .iter()
-            .find(|key| tag(key, signed) == u64::from_le_bytes(*given))?;
+            .find(|key| compute_mac(key, signed) == u64::from_le_bytes(*given))?;
         let (claims, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
         let public = UnparsedPublicKey::new(&ED25519, key);
         public.verify(claims, signature).ok()?;
@@ -197,7 +197,7 @@ mod tests {
     };
 
     fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
-        let key = SigningKey::of([seed; 32]);
+        let key = SigningKey::from_seed([seed; 32]);
         let verifier = TokenVerifier::new(vec![key.public()]);
         (key, verifier)
     }

@@ -38,7 +38,7 @@ impl From<bool> for Plaintext {
 
 impl Plaintext {
     /// Judges a connection that does not use TLS.
-    pub(crate) fn transport(self, stream: &TcpStream) -> Transport {
+    pub(crate) fn classify_connection(self, stream: &TcpStream) -> Transport {
         if stream.peer_addr().is_ok_and(|peer| self.allows(peer.ip())) {
             Transport::Plain
         } else {

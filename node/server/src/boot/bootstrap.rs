@@ -41,18 +41,18 @@ pub(super) struct Bootstrap {
 
 impl Bootstrap {
     /// Returns the writes that store the name and the founding ring; none if they are stored already.
-    pub(super) fn writes(&self) -> Vec<Write> {
+    pub(super) fn pending_writes(&self) -> Vec<Write> {
         if self.stored {
             return Vec::new();
         }
         vec![
-            put(META_RING_KEY, self.founding.to_bytes().into()),
-            put(META_NAME_KEY, self.cluster_name.clone().into()),
+            meta_write(META_RING_KEY, self.founding.to_bytes().into()),
+            meta_write(META_NAME_KEY, self.cluster_name.clone().into()),
         ]
     }
 }
 
-fn put(key: &'static [u8], value: Bytes) -> Write {
+fn meta_write(key: &'static [u8], value: Bytes) -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(key),
@@ -67,8 +67,8 @@ pub(super) fn bind_site(
     engine: &FjallEngine,
     site: &str,
 ) -> Result<Option<Write>, ServeError> {
-    match read(config, engine, META_SITE_KEY)? {
-        None => Ok(Some(put(META_SITE_KEY, site.to_owned().into()))),
+    match read_meta(config, engine, META_SITE_KEY)? {
+        None => Ok(Some(meta_write(META_SITE_KEY, site.to_owned().into()))),
         Some(was) if was == site => Ok(None),
         Some(was) => Err(ServeError::OtherSite {
             dir: config.data_dir.clone(),
@@ -80,7 +80,7 @@ pub(super) fn bind_site(
 
 /// Finds the cluster's name and founding ring. If they come from another member, they are made durable
 /// at once.
-pub(super) fn find(
+pub(super) fn discover_cluster(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     cluster: u128,
@@ -89,18 +89,18 @@ pub(super) fn find(
 ) -> Result<Bootstrap, ServeError> {
     let stored = stored_ring(config, engine)?;
     if stored.is_none() && record.exists() {
-        return recover(config, engine, joiner, record);
+        return recover_from_peers(config, engine, joiner, record);
     }
     if !config.members.is_empty() {
-        return listed(config, engine, cluster);
+        return from_configured_members(config, engine, cluster);
     }
     if let Some(ring) = stored {
-        if ring.seed() != seed(cluster) {
+        if ring.seed() != ring_seed(cluster) {
             // Only warn here: `identity::start` refuses this data directory later, before anything is
             // written.
             tracing::warn!("the data directory is of another cluster");
         }
-        let name = read(config, engine, META_NAME_KEY)?;
+        let name = read_meta(config, engine, META_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
         return Ok(Bootstrap {
             founding: ring,
@@ -120,13 +120,13 @@ pub(super) fn find(
         let dir = config.data_dir.clone();
         return Err(ServeError::NoCluster { dir });
     }
-    let welcome = joiner.ask_all(false)?;
+    let welcome = joiner.join_via_any_member(false)?;
     tracing::info!(cluster = welcome.cluster_name, "joined");
-    joined(config, engine, welcome)
+    adopt_welcome(config, engine, welcome)
 }
 
 /// Gets the ring from another member, because the data directory is gone or not mounted.
-fn recover(
+fn recover_from_peers(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     joiner: &Joiner,
@@ -145,10 +145,10 @@ fn recover(
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
         seed_addresses,
-        cut: Cut::of(config),
+        cut: Cut::from_config(config),
     };
-    match joiner.ask_all(true) {
-        Ok(welcome) => joined(config, engine, welcome),
+    match joiner.join_via_any_member(true) {
+        Ok(welcome) => adopt_welcome(config, engine, welcome),
         Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
             dir: dir.clone(),
             record: record.path(),
@@ -158,7 +158,7 @@ fn recover(
     }
 }
 
-fn joined(
+fn adopt_welcome(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     welcome: Welcome,
@@ -174,10 +174,10 @@ fn joined(
         cluster_name: welcome.cluster_name,
         stored: false,
     };
-    let mut writes = bootstrap.writes();
-    writes.push(put(META_MEMBERS_KEY, welcome.members));
+    let mut writes = bootstrap.pending_writes();
+    writes.push(meta_write(META_MEMBERS_KEY, welcome.members));
     if cluster_config.epoch != bootstrap.founding.epoch() {
-        writes.push(put(META_CONFIG_KEY, welcome.config));
+        writes.push(meta_write(META_CONFIG_KEY, welcome.config));
     }
     engine
         .commit(&writes, Persist::Now)
@@ -189,7 +189,7 @@ fn joined(
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the low half is the seed")]
-const fn seed(cluster: u128) -> u32 {
+const fn ring_seed(cluster: u128) -> u32 {
     cluster as u32
 }
 
@@ -209,14 +209,14 @@ fn founding_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError>
     let ring = Ring::founding(
         members,
         partitions,
-        seed(cluster),
+        ring_seed(cluster),
         config.cluster.replicas_max,
     );
     ring.map_err(|error| ServeError::config(&error))
 }
 
 /// Reads an entry of [`Table::Meta`].
-pub(super) fn read(
+pub(super) fn read_meta(
     config: &NodeConfig,
     engine: &FjallEngine,
     key: &[u8],
@@ -227,13 +227,13 @@ pub(super) fn read(
 }
 
 fn stored_ring(config: &NodeConfig, engine: &FjallEngine) -> Result<Option<Ring>, ServeError> {
-    let bytes = read(config, engine, META_RING_KEY)?;
+    let bytes = read_meta(config, engine, META_RING_KEY)?;
     let ring = bytes.map(|bytes| Ring::from_bytes(&bytes)).transpose();
     ring.map_err(|error| ServeError::store(&config.data_dir, &error))
 }
 
 /// Builds the founding ring from `members` in the configuration. A stored ring must have the same founders.
-fn listed(
+fn from_configured_members(
     config: &NodeConfig,
     engine: &FjallEngine,
     cluster: u128,
@@ -246,7 +246,7 @@ fn listed(
     };
     // A stored cluster configuration means that the ring has changed since its founding. The file's
     // `members` then lists only the founders, so it is not compared with the ring.
-    let changed = read(config, engine, META_CONFIG_KEY)?.is_some();
+    let changed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
         return Ok(bootstrap(founding, changed));
     };

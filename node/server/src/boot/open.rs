@@ -21,7 +21,7 @@ use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
 
 use super::{
-    bootstrap::{self, read},
+    bootstrap::{self, read_meta},
     record::MembershipFile,
 };
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
     config::{
         MemberConfig, NodeConfig,
         error::ServeError,
-        files::{KeyFile, credentials, endpoint_keys, key_file},
+        files::{KeyFile, endpoint_keys, load_credentials, read_key_file},
     },
     dev::cut::Cut,
     memory::budget::{MemoryBudget, available_memory},
@@ -70,11 +70,11 @@ pub(super) fn boot(
     config.validate()?;
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
-    let files = usize::try_from(process::raise_open_files()?).unwrap_or(usize::MAX);
+    let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
     let connection_limits = ConnectionLimits::new(budget, files);
-    let credentials = credentials(config)?;
+    let credentials = load_credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let KeyFile { secret, tokens } = key_file(&config.tls.cluster_key)?;
+    let KeyFile { secret, tokens } = read_key_file(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -83,25 +83,25 @@ pub(super) fn boot(
         credentials: credentials.clone(),
         me: me.clone(),
         seed_addresses: seed_addresses(config),
-        cut: Cut::of(config),
+        cut: Cut::from_config(config),
     };
     let (mut engine, opened) = FjallEngine::open(
         &config.data_dir,
         store_options(config, budget, connection_limits.store_files),
     )?;
     store_opened();
-    report(&config.data_dir, &opened);
+    log_store_recovery(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
-    let known = bootstrap::find(config, &mut engine, cluster, &joiner, &record)?;
-    let writes = known.writes().into_iter().chain(site).collect();
-    let identity = identify(config, &mut engine, cluster, me.id, &opened, writes)?;
+    let known = bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record)?;
+    let writes = known.pending_writes().into_iter().chain(site).collect();
+    let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes)?;
     if !record.exists() {
         record.save(&joiner.seed_addresses);
     }
     let stored_ring =
-        StoredRing::read(|key| read(config, &engine, key).map_err(StoredRingError::Store))
-            .map_err(|unread| unread.error(config))?;
+        StoredRing::read(|key| read_meta(config, &engine, key).map_err(StoredRingError::Store))
+            .map_err(|unread| unread.into_serve_error(config))?;
     let ring = match stored_ring.config() {
         Some(cluster_config) => Arc::new(cluster_config.reading()),
         None => Arc::new(known.founding.clone()),
@@ -154,7 +154,7 @@ fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
         hint_bytes_max: usize::try_from(config.hint_space.0).unwrap_or(usize::MAX),
         feed_bytes_max: usize::try_from(config.feed_space.0).unwrap_or(usize::MAX),
         drain_grace: config.drain_grace.0,
-        ..budget.limits()
+        ..budget.core_limits()
     }
 }
 
@@ -176,7 +176,7 @@ fn seed_addresses(config: &NodeConfig) -> Vec<String> {
 
 /// Determines the id under which this node runs on its data directory. Stores it durably, together
 /// with the writes in `more`.
-fn identify(
+fn establish_identity(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     cluster: u128,
@@ -223,8 +223,8 @@ fn known_members(
     }
     Ok(KnownMembers {
         listed,
-        stored: read(config, engine, META_MEMBERS_KEY)?,
-        incarnations: read(config, engine, META_INCARNATIONS_KEY)?,
+        stored: read_meta(config, engine, META_MEMBERS_KEY)?,
+        incarnations: read_meta(config, engine, META_INCARNATIONS_KEY)?,
         own: own.clone(),
     })
 }
@@ -261,7 +261,7 @@ impl From<BadRing> for StoredRingError {
 }
 
 impl StoredRingError {
-    fn error(self, config: &NodeConfig) -> ServeError {
+    fn into_serve_error(self, config: &NodeConfig) -> ServeError {
         match self {
             Self::Store(error) => error,
             Self::Bad(error) => ServeError::store(&config.data_dir, &error),
@@ -269,7 +269,7 @@ impl StoredRingError {
     }
 }
 
-fn report(dir: &Path, opened: &Opened) {
+fn log_store_recovery(dir: &Path, opened: &Opened) {
     let dir = dir.display();
     if let Some(refused) = &opened.refused {
         tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");

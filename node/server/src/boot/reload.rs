@@ -20,7 +20,7 @@ use crate::{
     access::token::TokenVerifier,
     config::{
         error::ServeError,
-        files::{LoadError, PublicTls, credentials, key_file, load_config},
+        files::{LoadError, PublicTls, load_config, load_credentials, read_key_file},
     },
     host::Host,
     quic::accept::server_config,
@@ -73,31 +73,34 @@ impl Reload {
     fn reload(&self) -> Result<(), Unusable> {
         // Revocations come first, and only a good file takes one back.
         let text = fs::read(&self.file).unwrap_or_default();
-        let mut revoked = readable_revocations(&String::from_utf8_lossy(&text));
+        let mut revoked = parse_revoked_leniently(&String::from_utf8_lossy(&text));
         revoked.extend(self.host.revoked_tokens.load().iter());
         self.host.set_revoked_tokens(revoked);
 
         let mut config = load_config(&self.file)?;
         config.name.clone_from(&self.name);
         config.validate().map_err(ServeError::from)?;
-        let credentials = credentials(&config)?;
+        let credentials = load_credentials(&config)?;
         if credentials.identity().cluster != self.host.cluster {
             return Err(Unusable::OtherCluster);
         }
-        let tokens = TokenVerifier::new(key_file(&config.tls.cluster_key)?.tokens);
+        let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.tokens);
         let server = server_config(&credentials, self.host.buffers.budget)?;
         let public = PublicTls::load(&config)?;
-        self.host.renew(Arc::new(credentials))?;
+        self.host.renew_credentials(Arc::new(credentials))?;
         self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));
         self.host.tokens.store(Arc::new(tokens));
-        self.host.set_revoked_tokens(ids(&config.revoked_tokens));
+        self.host
+            .set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
         Ok(())
     }
 }
 
 /// Parses the ids of credentials, and skips what is none.
-pub(super) fn ids(texts: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<CredentialId> {
+pub(super) fn parse_credential_ids(
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+) -> BTreeSet<CredentialId> {
     texts
         .into_iter()
         .filter_map(|text| text.as_ref().parse().ok())
@@ -105,7 +108,7 @@ pub(super) fn ids(texts: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<
 }
 
 /// Returns `revoked_tokens` of a configuration that may have errors of any kind.
-fn readable_revocations(text: &str) -> BTreeSet<CredentialId> {
+fn parse_revoked_leniently(text: &str) -> BTreeSet<CredentialId> {
     // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
     let lines = text.split_inclusive('\n');
     let rest: String = lines
@@ -116,10 +119,11 @@ fn readable_revocations(text: &str) -> BTreeSet<CredentialId> {
         .get_ref()
         .get("revoked_tokens")
         .and_then(|list| list.get_ref().as_array());
-    ids(list
-        .into_iter()
-        .flat_map(|list| list.iter())
-        .filter_map(|id| id.get_ref().as_str()))
+    parse_credential_ids(
+        list.into_iter()
+            .flat_map(|list| list.iter())
+            .filter_map(|id| id.get_ref().as_str()),
+    )
 }
 
 /// How long before its expiry a certificate causes warnings.
@@ -127,10 +131,10 @@ const WARN_BEFORE: Duration = Duration::from_hours(24 * 30);
 const WARN_EVERY: Duration = Duration::from_hours(24);
 
 /// Warns once a day of certificates that expire soon.
-pub(super) async fn watch_expiry(host: Arc<Host>, ended: CancellationToken) {
+pub(super) async fn watch_cert_expiry(host: Arc<Host>, ended: CancellationToken) {
     let mut days = interval(WARN_EVERY);
     while ended.run_until_cancelled(days.tick()).await.is_some() {
-        let expiry = host.expiry();
+        let expiry = host.certificate_expiry();
         for (whose, end) in [("node", expiry.own), ("ca", expiry.ca)] {
             let left = Duration::from_secs(end.saturating_sub(host.clock.now().wall_ms / 1_000));
             let days = left.as_secs() / 86_400;

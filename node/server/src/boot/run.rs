@@ -43,7 +43,7 @@ use crate::{
     },
     host::{Dialler, DiskSpace, Host, HostParts, resident},
     http::{self, HttpFrontend},
-    net::{address, buffers::Buffers, frames::code, link::Link, listener::BACKLOG},
+    net::{address, buffers::Buffers, frames::quic_close_code, link::Link, listener::BACKLOG},
     observe::{metrics::Metrics, telemetry},
     os::{clock::Clock, random},
     quic::{
@@ -119,7 +119,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
         }
     })?;
     let sockets = Sockets::bind(config)?;
-    let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
+    let runtime = build_runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(
         config, booted, sockets, clock, stop, process,
     )));
@@ -131,7 +131,7 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
     Ok(reason)
 }
 
-fn runtime(threads: usize) -> std::io::Result<Runtime> {
+fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
     // With a single thread, use the simpler runtime without work stealing.
     let mut builder = if threads == 1 {
         Builder::new_current_thread()
@@ -233,7 +233,7 @@ async fn run_node(
     stop: &Stop,
     process: ProcessUse,
 ) -> Result<ExitReason, ServeError> {
-    let server = assemble(config, booted, sockets, clock)?;
+    let server = build_server(config, booted, sockets, clock)?;
     let host = server.host.clone();
     let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
@@ -241,9 +241,9 @@ async fn run_node(
     if process == ProcessUse::Own {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
-        resident::watch(buffers.budget.total(), pools, host.connections.clone())
+        resident::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
             .map_err(ServeError::Start)?;
-        tasks.spawn(signals(stop.clone()));
+        tasks.spawn(handle_stop_signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reload {
                 file,
@@ -262,13 +262,13 @@ async fn run_node(
         memory = text::size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
-        http_connections = host.connections.limits.of(Port::Http),
+        http_connections = host.connections.limits.max_for_port(Port::Http),
         threads = config.threads(),
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
     http_tasks.stop(&stop.now).await;
-    endpoint.close(code(close::SHUTDOWN), b"the node stops");
+    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node stops");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
@@ -304,7 +304,7 @@ async fn run_node(
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
     let flush_failure = || flushed?.err().map(|error| error.to_string());
-    if let Some(reason) = host.failure().or_else(flush_failure) {
+    if let Some(reason) = host.store_failure().or_else(flush_failure) {
         let error = ServeError::store(&config.data_dir, &reason);
         tracing::error!("{error}");
         return Err(error);
@@ -312,13 +312,17 @@ async fn run_node(
     Ok(if is_closed { reason } else { ExitReason::Cut })
 }
 
-fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endpoint, ServeError> {
+fn build_quic_endpoint(
+    config: &NodeConfig,
+    booted: &Booted,
+    udp: UdpSocket,
+) -> Result<Endpoint, ServeError> {
     let socket = TokioRuntime
         .wrap_udp_socket(udp)
         .map_err(ServeError::Start)?;
-    let socket = delay::around(config, socket);
-    let socket = match Cut::of(config) {
-        Some(cut) => cut.around(socket),
+    let socket = delay::wrap_socket(config, socket);
+    let socket = match Cut::from_config(config) {
+        Some(cut) => cut.wrap_socket(socket),
         None => socket,
     };
     Endpoint::new_with_abstract_socket(
@@ -330,13 +334,13 @@ fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endp
     .map_err(ServeError::Start)
 }
 
-fn assemble(
+fn build_server(
     config: &NodeConfig,
     booted: Booted,
     sockets: Sockets,
     clock: Clock,
 ) -> Result<Server, ServeError> {
-    let endpoint = endpoint(config, &booted, sockets.quic)?;
+    let endpoint = build_quic_endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
     let (public_tls, tls) = watch::channel(files::PublicTls::load(config)?);
     let member = config.own_member();
@@ -399,7 +403,7 @@ fn assemble(
             is_low: AtomicBool::new(false),
         },
     }));
-    host.set_revoked_tokens(reload::ids(&config.revoked_tokens));
+    host.set_revoked_tokens(reload::parse_credential_ids(&config.revoked_tokens));
     Ok(Server {
         host,
         endpoint,
@@ -452,7 +456,7 @@ impl Server {
         tasks.spawn(
             ended
                 .clone()
-                .run_until_cancelled_owned(host.clone().sweep()),
+                .run_until_cancelled_owned(host.clone().run_credential_sweep()),
         );
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
@@ -468,11 +472,11 @@ impl Server {
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
-        tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
+        tasks.spawn(reload::watch_cert_expiry(host.clone(), ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
-            stop.run_until_cancelled(reading.run_reads(self.reads))
+            stop.run_until_cancelled(reading.forward_read_results(self.reads))
                 .await
         });
         let reporting = host.clone();
@@ -480,12 +484,15 @@ impl Server {
         tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
         let submitting = host.clone();
         let stop = ended.clone();
-        tasks.spawn(async move { stop.run_until_cancelled(submitting.run_commands()).await });
+        tasks.spawn(async move {
+            stop.run_until_cancelled(submitting.submit_store_commands())
+                .await
+        });
         let timing = host.clone();
         let ended = ended.clone();
         tasks.spawn(async move { timing.run_timer(ended).await });
         let completions = self.store.completions;
-        let completing = tasks.spawn(async move { host.run_completions(completions).await });
+        let completing = tasks.spawn(async move { host.forward_write_results(completions).await });
         (completing, self.store.thread)
     }
 }
@@ -507,7 +514,7 @@ async fn run_links(
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
-                () = link.is_replaced() => {}
+                () = link.until_replaced() => {}
                 () = link.run(endpoint, |peer| host.check_user(peer)) => {}
             }
         });
@@ -524,7 +531,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     }
     let refuses = host.begin_stop();
     tracing::info!(
-        in_flight = host.in_flight(),
+        in_flight = host.requests_in_flight(),
         grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
         "stopping; a second signal ends the node at once"
     );
@@ -537,7 +544,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
         () = sleep_until(refuses) => {}
     }
     let answered = async {
-        while host.in_flight() != 0 {
+        while host.requests_in_flight() != 0 {
             sleep(Duration::from_millis(5)).await;
         }
         // Give the sockets time to send the last answers.
@@ -561,7 +568,7 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
             host.set_host_status(host.check_disk());
-            let others = host.others();
+            let others = host.peer_addresses();
             if !others.is_empty() {
                 record.save(&others);
             }
@@ -575,7 +582,7 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
 }
 
 /// The first signal stops the node gracefully, the second at once.
-async fn signals(stop: Stop) {
+async fn handle_stop_signals(stop: Stop) {
     let (Ok(mut terminate), Ok(mut interrupt)) = (
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),

@@ -124,7 +124,7 @@ pub enum ServeError {
          their data, or name one with --join HOST:PORT. If the data of all members is lost for \
          good, remove {} on one of them: it then founds a new cluster",
         dir.display(),
-        reasons(problems),
+        format_problems(problems),
         record.display()
     )]
     NoData {
@@ -218,7 +218,7 @@ impl ServeError {
     }
 }
 
-fn reasons(problems: &[String]) -> String {
+fn format_problems(problems: &[String]) -> String {
     if problems.is_empty() {
         return String::new();
     }

@@ -57,7 +57,7 @@ pub fn load_config(path: &Path) -> Result<NodeConfig, LoadError> {
 }
 
 /// Loads the certificate, and checks that it belongs to this node.
-pub(crate) fn credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
+pub(crate) fn load_credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
     let credentials = Credentials::load(&config.tls.ca, &config.tls.cert, &config.tls.key)?;
     let identity = credentials.identity();
     if identity.role != Role::Node || identity.name != config.name {
@@ -80,14 +80,14 @@ pub(crate) struct PublicTls {
 impl PublicTls {
     pub(crate) fn load(config: &NodeConfig) -> Result<Self, ServeError> {
         Ok(Self {
-            redis: acceptor(config, "redis_tls", config.redis_tls.as_ref())?,
-            http: acceptor(config, "http_tls", config.http_tls.as_ref())?,
+            redis: load_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?,
+            http: load_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?,
         })
     }
 }
 
 /// Loads the certificate that `setting` names, or else the node's own.
-fn acceptor(
+fn load_tls_acceptor(
     config: &NodeConfig,
     setting: &str,
     other: Option<&CertificateFiles>,
@@ -115,9 +115,9 @@ pub(crate) struct KeyFile {
 }
 
 /// Reads lines of 64 hex digits from a private file.
-pub(crate) fn key_file(path: &Path) -> Result<KeyFile, ServeError> {
+pub(crate) fn read_key_file(path: &Path) -> Result<KeyFile, ServeError> {
     let io = |source| ServeError::io(path, source);
-    refuse_open(path)?;
+    check_file_is_private(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
     let decode = |line: &str| {
         HEXLOWER_PERMISSIVE
@@ -137,7 +137,7 @@ pub(crate) fn key_file(path: &Path) -> Result<KeyFile, ServeError> {
     })
 }
 
-fn refuse_open(path: &Path) -> Result<(), ServeError> {
+fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
     let metadata = fs::metadata(path).map_err(|source| ServeError::io(path, source))?;
     let mode = metadata.permissions().mode() & 0o777;
     if is_private(mode, metadata.uid()) {
@@ -160,7 +160,7 @@ pub(crate) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
             if fs::metadata(path).map_err(io)?.mode() & 0o777 == 0o660 {
                 fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(io)?;
             }
-            refuse_open(path)?;
+            check_file_is_private(path)?;
             let bytes = bytes.try_into().map_err(|_| {
                 let text = "it has the wrong length; remove it to get new keys";
                 io(io::Error::new(io::ErrorKind::InvalidData, text))

@@ -17,7 +17,10 @@ pub struct SizeSetting(pub u64);
 pub struct TimeSetting(pub Duration);
 
 /// Reads a text that ends in a unit. `units` are shown as examples if it has none.
-fn with_unit<'de, D: Deserializer<'de>>(from: D, units: [&str; 2]) -> Result<String, D::Error> {
+fn deserialize_with_unit<'de, D: Deserializer<'de>>(
+    from: D,
+    units: [&str; 2],
+) -> Result<String, D::Error> {
     let value = Value::deserialize(from)?;
     let text = value
         .as_str()
@@ -32,7 +35,7 @@ fn with_unit<'de, D: Deserializer<'de>>(from: D, units: [&str; 2]) -> Result<Str
 
 impl<'de> Deserialize<'de> for SizeSetting {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = with_unit(from, ["MiB", "GiB"])?;
+        let text = deserialize_with_unit(from, ["MiB", "GiB"])?;
         let size = text.parse().map(|ByteSize(bytes)| Self(bytes));
         size.map_err(|_| D::Error::custom(format!("{text:?} is not a size like 512MiB or 8GiB")))
     }
@@ -40,7 +43,7 @@ impl<'de> Deserialize<'de> for SizeSetting {
 
 impl<'de> Deserialize<'de> for TimeSetting {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = with_unit(from, ["ms", "s"])?;
+        let text = deserialize_with_unit(from, ["ms", "s"])?;
         parse_duration(&text).map(Self).map_err(D::Error::custom)
     }
 }

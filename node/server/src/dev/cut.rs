@@ -47,7 +47,7 @@ impl Sides {
         sides.map(Self).map_err(io::Error::other)
     }
 
-    fn separate(&self, one: SocketAddr, other: SocketAddr) -> bool {
+    fn are_separated(&self, one: SocketAddr, other: SocketAddr) -> bool {
         let side = |node| self.0.iter().position(|side| side.contains(&node));
         matches!((side(one), side(other)), (Some(one), Some(other)) if one != other)
     }
@@ -74,12 +74,12 @@ pub(crate) struct Cut {
 
 impl Cut {
     /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
-    pub(crate) fn of(config: &NodeConfig) -> Option<Self> {
-        Self::in_file(config, config.dev_cut_file.clone()?)
+    pub(crate) fn from_config(config: &NodeConfig) -> Option<Self> {
+        Self::from_file(config, config.dev_cut_file.clone()?)
     }
 
     /// Returns this node's view of the sides that `file` lists.
-    pub(crate) fn in_file(config: &NodeConfig, file: PathBuf) -> Option<Self> {
+    pub(crate) fn from_file(config: &NodeConfig, file: PathBuf) -> Option<Self> {
         Some(Self {
             file,
             me: config.listen.parse().ok()?,
@@ -88,7 +88,7 @@ impl Cut {
     }
 
     /// Whether this address is on another side than this node.
-    pub(crate) fn separates(&self, address: SocketAddr) -> bool {
+    pub(crate) fn is_cut_off_from(&self, address: SocketAddr) -> bool {
         let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let (sides, due) = &mut *reading;
         let now = Instant::now();
@@ -103,17 +103,17 @@ impl Cut {
                 Err(error) => tracing::debug!(%error, "the network stays as it is"),
             }
         }
-        sides.separate(self.me, address)
+        sides.are_separated(self.me, address)
     }
 
     /// Wraps the node's UDP socket so that it drops the packets that would cross a simulated network
     /// partition.
-    pub(crate) fn around(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
-        self.divert(socket, |_| {})
+    pub(crate) fn wrap_socket(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
+        self.divert_crossing_packets(socket, |_| {})
     }
 
     /// Wraps the node's UDP socket so that it gives the packets for another side to `across`.
-    pub(crate) fn divert(
+    pub(crate) fn divert_crossing_packets(
         self,
         socket: Arc<dyn AsyncUdpSocket>,
         across: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
@@ -141,7 +141,7 @@ impl<F> fmt::Debug for CutSocket<F> {
 
 impl<F: Fn(&Transmit<'_>) + Send + Sync + 'static> AsyncUdpSocket for CutSocket<F> {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.cut.separates(transmit.destination) {
+        if self.cut.is_cut_off_from(transmit.destination) {
             (self.across)(transmit);
             return Ok(());
         }

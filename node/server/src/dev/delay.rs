@@ -24,21 +24,21 @@ use crate::config::NodeConfig;
 const HELD_MAX: usize = 8_192;
 
 /// Wraps the node's UDP socket if `dev_delay` is configured. Needs a runtime.
-pub(crate) fn around(
+pub(crate) fn wrap_socket(
     config: &NodeConfig,
     socket: Arc<dyn AsyncUdpSocket>,
 ) -> Arc<dyn AsyncUdpSocket> {
     let Some(delay) = &config.dev_delay else {
         return socket;
     };
-    let Some(sites) = Cut::in_file(config, delay.sites_file.clone()) else {
+    let Some(sites) = Cut::from_file(config, delay.sites_file.clone()) else {
         return socket;
     };
     let (held, due) = mpsc::channel(HELD_MAX);
     // The task ends when the wrapper is dropped, and its queue is empty.
-    tokio::spawn(release(due, socket.clone()));
+    tokio::spawn(send_when_due(due, socket.clone()));
     let delay = delay.each_way.0;
-    sites.divert(socket, move |transmit| {
+    sites.divert_crossing_packets(socket, move |transmit| {
         if let Ok(room) = held.try_reserve() {
             room.send(HeldSend {
                 due: Instant::now() + delay,
@@ -64,7 +64,7 @@ struct HeldSend {
 }
 
 /// Sends each packet when it is due. All have the same delay, so they are due in order.
-async fn release(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSocket>) {
+async fn send_when_due(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSocket>) {
     while let Some(send) = held.recv().await {
         if Instant::now() < send.due {
             sleep_until(send.due).await;

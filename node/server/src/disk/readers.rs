@@ -148,7 +148,7 @@ impl PoolState {
     }
 
     /// Returns how many more threads the waiting reads need.
-    fn lacking(&self) -> usize {
+    fn extra_threads_needed(&self) -> usize {
         let wanted = if self.mean > SLOW {
             self.queue.len()
         } else if self.queue.is_empty() {
@@ -167,7 +167,7 @@ impl Pool {
 
     /// Returns how many threads may read now. One always may, unless the node has results to take, after
     /// which it calls `submit` again.
-    fn allowed(&self, state: &PoolState) -> usize {
+    fn threads_allowed(&self, state: &PoolState) -> usize {
         let room = self.memory.max().saturating_sub(self.memory.used());
         let each = (self.copies * state.largest).max(1);
         room.div_ceil(each).min(self.threads_max)
@@ -176,8 +176,8 @@ impl Pool {
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
         let mut state = self.state();
         state.queue.extend(commands);
-        let spare = self.allowed(&state).saturating_sub(state.awake);
-        let count = state.lacking().min(spare);
+        let spare = self.threads_allowed(&state).saturating_sub(state.awake);
+        let count = state.extra_threads_needed().min(spare);
         state.awake += count;
         state.waking += count;
         let new = state.awake.saturating_sub(state.threads);
@@ -217,7 +217,7 @@ impl Pool {
                 return;
             }
             state.waking -= 1;
-            while state.awake <= self.allowed(&state)
+            while state.awake <= self.threads_allowed(&state)
                 && let Some(command) = state.queue.pop_front()
             {
                 let begun = Instant::now();

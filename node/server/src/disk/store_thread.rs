@@ -94,8 +94,8 @@ pub(crate) fn read(reader: &FjallReader, command: Command) -> Completion {
 }
 
 impl Store {
-    /// Queues a write until [`submit`](Self::submit) is called.
-    pub(crate) fn write(&mut self, command: Command) {
+    /// Queues a write until [`submit_writes`](Self::submit_writes) is called.
+    pub(crate) fn queue_write(&mut self, command: Command) {
         self.waiting.push(command);
     }
 
@@ -103,14 +103,14 @@ impl Store {
         &self.reader
     }
 
-    pub(crate) const fn has_waiting(&self) -> bool {
+    pub(crate) const fn has_queued_writes(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Passes the waiting writes to the store's thread.
-    pub(crate) fn submit(&mut self) {
+    pub(crate) fn submit_writes(&mut self) {
         if let Some(commands) = &self.commands
-            && self.has_waiting()
+            && self.has_queued_writes()
         {
             // Sending cannot fail: the store's thread ends only when this sender is dropped.
             let _ = commands.send(mem::take(&mut self.waiting));
@@ -119,7 +119,7 @@ impl Store {
 
     /// Submits the waiting writes, and lets the store's thread flush and end.
     pub(crate) fn close(&mut self) {
-        self.submit();
+        self.submit_writes();
         self.commands = None;
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 
 impl Host {
     /// Updates the gauges that are too expensive to update with every request.
-    fn show_cluster(&self) {
+    fn update_cluster_gauges(&self) {
         let inner = self.inner();
         let node = &inner.node;
         let config = node.view().config().clone();
@@ -23,13 +23,13 @@ impl Host {
         let received_bytes = node.view().received_bytes();
         let site_lags = node.view().site_lags();
         let links = inner.links.values();
-        let rtt = links.filter_map(|link| link.round_trip());
+        let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
         let (kept, most) = node.view().hints_by_owner();
         let name = |id| node.view().name_of(id);
-        self.metrics.hints.show(&kept, most, &name);
+        self.metrics.hints.update_gauges(&kept, most, &name);
         drop(inner);
-        self.metrics.cluster.show(&ClusterState {
+        self.metrics.cluster.update_gauges(&ClusterState {
             config: &config,
             me: NodeId::of_name(&self.name),
             placements: &placements,
@@ -42,7 +42,7 @@ impl Host {
             pairs: &pairs,
             wall_ms: self.clock.now().wall_ms,
             rtt,
-            expiry: self.expiry(),
+            expiry: self.certificate_expiry(),
         });
     }
 
@@ -77,8 +77,8 @@ impl Host {
                 hedging: inner.node.view().hedging(),
             }
         };
-        self.show_cluster();
-        self.metrics.show_connections(&self.connections);
-        process::text() + &self.metrics.encode(&snapshot)
+        self.update_cluster_gauges();
+        self.metrics.set_connection_gauges(&self.connections);
+        process::metrics_text() + &self.metrics.encode(&snapshot)
     }
 }

@@ -13,14 +13,14 @@ use super::{Host, HostState, Outgoing};
 
 impl Host {
     /// Returns the grants and revocations in force, without taking a lock.
-    pub(crate) fn access(&self) -> Guard<Arc<AccessTable>> {
+    pub(crate) fn access_table(&self) -> Guard<Arc<AccessTable>> {
         self.access.load()
     }
 
     /// Publishes the node's table if it is new, and ends the waits that it no longer allows.
-    pub(super) fn adopt_access(&self, inner: &mut HostState, now: Moment) {
+    pub(super) fn refresh_access_table(&self, inner: &mut HostState, now: Moment) {
         let access = inner.node.view().access();
-        if Arc::ptr_eq(&self.access(), access) {
+        if Arc::ptr_eq(&self.access_table(), access) {
             return;
         }
         let access = access.clone();
@@ -29,7 +29,7 @@ impl Host {
         let refused: Vec<_> = inner
             .open
             .iter()
-            .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.refusal(&access)?)))
+            .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.access_error(&access)?)))
             .collect();
         let ids: BTreeSet<_> = refused.iter().map(|(id, _)| RequestId(*id)).collect();
         for (id, error) in refused {

@@ -18,11 +18,11 @@ impl Host {
             let left = 1_020 - self.load_time_ms() % 1_000;
             sleep(Duration::from_millis(left)).await;
             let ended = (self.load_time_ms() / 1_000).saturating_sub(1);
-            let report = self.metrics.load.take(ended);
+            let report = self.metrics.load.take_report(ended);
             self.record_load(NodeId::of_name(&self.name), &report);
             let message = Message::Load(Box::new(report));
-            for (_, link) in self.peers() {
-                if link.round_trip().is_some() {
+            for (_, link) in self.peer_links() {
+                if link.round_trip_time().is_some() {
                     link.send(Class::Data, &message, &self.metrics);
                 }
             }
@@ -31,12 +31,13 @@ impl Host {
 
     pub(super) fn record_load(&self, from: NodeId, report: &LoadReport) {
         let now = self.load_time_ms() / 1_000;
-        self.metrics.load.record(now, from, report);
+        self.metrics.load.record_report(now, from, report);
     }
 
     /// The clock of load reports in Unix milliseconds: the cluster's, or this node's while that is unknown.
     pub(crate) fn load_time_ms(&self) -> u64 {
-        self.time_ms().unwrap_or_else(|| self.clock.now().wall_ms)
+        self.cluster_time_ms()
+            .unwrap_or_else(|| self.clock.now().wall_ms)
     }
 
     /// The names of all members, with their ids.
@@ -45,16 +46,16 @@ impl Host {
         members.map(|member| (member.id, member.name)).collect()
     }
 
-    /// Like [`ask`](Self::ask), but the request counts as an operator's, and not as the load of clients.
-    pub(crate) fn ask_as_operator(
+    /// Like [`submit_request`](Self::submit_request), but the request counts as an operator's, not as load.
+    pub(crate) fn submit_as_operator(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
     ) -> PendingResponse {
         let (sender, answer) = oneshot::channel();
-        let id = self.input(|inner, now| {
-            let id = inner.begin(now, Recipient::Task(sender), from, request);
-            inner.open.count_as(id, Op::Admin);
+        let id = self.drive_node(|inner, now| {
+            let id = inner.start_request(now, Recipient::Task(sender), from, request);
+            inner.open.set_metrics_op(id, Op::Admin);
             id
         });
         PendingResponse {

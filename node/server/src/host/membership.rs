@@ -14,29 +14,32 @@ use crate::net::link::Link;
 
 impl Host {
     /// Returns the outgoing connection to a peer.
-    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn link_to(&self, node: NodeId) -> Option<Arc<Link>> {
         self.inner().links.get(&node).cloned()
     }
 
     /// Handles the request of a node that wants to join.
-    pub(crate) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
-        self.input(|inner, now| inner.node.welcome(now, member))
+    pub(crate) fn on_join_request(&self, member: &Member) -> Result<Welcome, ErrorBody> {
+        self.drive_node(|inner, now| inner.node.welcome(now, member))
     }
 
     /// Passes the node the answer of `from` to a repeated request to join.
-    pub(crate) fn receive_welcome(&self, from: NodeId, welcome: &Welcome) {
-        self.input(|inner, now| inner.node.handle_welcome(now, from, welcome));
+    pub(crate) fn on_join_reply(&self, from: NodeId, welcome: &Welcome) {
+        self.drive_node(|inner, now| inner.node.handle_welcome(now, from, welcome));
     }
 
     /// Whether this node has a connection to any other node.
-    pub(crate) fn reaches_anybody(&self) -> bool {
+    pub(crate) fn has_outbound_connection(&self) -> bool {
         let inner = self.inner();
-        inner.links.values().any(|link| link.round_trip().is_some())
+        inner
+            .links
+            .values()
+            .any(|link| link.round_trip_time().is_some())
     }
 
     /// Whether any other node has a connection to this one.
-    pub(crate) fn is_reached(&self) -> bool {
-        self.connections.members() != 0
+    pub(crate) fn has_inbound_connection(&self) -> bool {
+        self.connections.peer_count() != 0
     }
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
@@ -59,7 +62,7 @@ impl Host {
     }
 
     /// True if `node` waits to be staged, and was never removed.
-    pub(crate) fn is_applicant(&self, node: NodeId) -> bool {
+    pub(crate) fn is_pending_member(&self, node: NodeId) -> bool {
         let inner = self.inner();
         let view = inner.node.view();
         view.is_barred(node) && !view.config().removed.contains(&node)
@@ -67,8 +70,8 @@ impl Host {
 
     /// Waits until `node` is no peer any more. A new address does not end the wait.
     pub(crate) async fn until_removed(&self, node: NodeId) {
-        while let Some(link) = self.link(node) {
-            link.is_replaced().await;
+        while let Some(link) = self.link_to(node) {
+            link.until_replaced().await;
         }
     }
 }

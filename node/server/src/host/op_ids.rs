@@ -20,7 +20,7 @@ pub(super) struct OpenWrite {
 
 impl OpIds {
     /// Completes a write's `op_id` and `retry`. Returns `None` for other requests.
-    pub(super) fn begin(
+    pub(super) fn assign_op_id(
         &self,
         request: &mut Request,
         time_ms: impl FnOnce() -> Option<u64>,
@@ -46,7 +46,7 @@ impl OpIds {
 
 impl OpenWrite {
     /// Returns the writer id to the pool, if the answer shows that it is safe to reuse.
-    pub(super) fn end(self, answer: &Response) {
+    pub(super) fn release_writer_id(self, answer: &Response) {
         if let Some(OpIds(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);
             writers.end(self.id, Ok(answer));

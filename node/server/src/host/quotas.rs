@@ -28,8 +28,8 @@ pub(super) struct RequestQuotas {
 impl RequestQuotas {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
-            running: Permits::never_above(limits.requests_max),
-            waiting: Permits::never_above(limits.waiters_max),
+            running: Permits::with_hard_limit(limits.requests_max),
+            waiting: Permits::with_hard_limit(limits.waiters_max),
         }
     }
 
@@ -46,7 +46,7 @@ impl RequestQuotas {
 
 impl HostState {
     /// Passes a request to the node, remembers who gets the answer, and returns the request's id.
-    pub(super) fn begin(
+    pub(super) fn start_request(
         &mut self,
         now: Moment,
         recipient: Recipient,
@@ -59,10 +59,10 @@ impl HostState {
             recipient,
             permit: self.quotas.admit(&from.name, &request),
             op: Op::of(&request),
-            bucket: BucketSlot::of(&request),
+            bucket: BucketSlot::for_request(&request),
             since: now.mono,
-            audit: AuditEntry::of_request(self.node.view().access(), from, &request),
-            scope: ScopedRequest::of(from, &request),
+            audit: AuditEntry::begin_for_request(self.node.view().access(), from, &request),
+            scope: ScopedRequest::for_request(from, &request),
         };
         if let Err(limit) = open.permit {
             self.outgoing

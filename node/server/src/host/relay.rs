@@ -24,7 +24,7 @@ pub(super) type Receiver = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
 impl Host {
     /// Passes the broadcasts of peers to `receive` from now on. It must not wait. Only the first call
     /// counts.
-    pub(crate) fn receive_broadcasts(
+    pub(crate) fn set_broadcast_handler(
         &self,
         receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
     ) {
@@ -33,7 +33,7 @@ impl Host {
 
     /// Hands a broadcast to the Redis interface, and a load report to the history. Returns any other
     /// message.
-    pub(super) fn divert(&self, from: NodeId, message: Message) -> Option<Message> {
+    pub(super) fn intercept_message(&self, from: NodeId, message: Message) -> Option<Message> {
         if let Message::Load(report) = &message {
             self.record_load(from, report);
             return None;
@@ -50,7 +50,7 @@ impl Host {
     /// Sends a small broadcast to all peers. It does not wait behind published messages.
     pub(crate) fn broadcast(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
-        for (_, link) in self.peers() {
+        for (_, link) in self.peer_links() {
             link.send(Class::Data, &message, &self.metrics);
         }
     }
@@ -60,7 +60,7 @@ impl Host {
     pub(crate) async fn publish(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         let until = Instant::now() + ROOM_WAIT;
-        for (peer, link) in self.peers() {
+        for (peer, link) in self.peer_links() {
             let max_wait = || {
                 if self.inner().node.view().out_of_reach().contains(&peer) {
                     return Duration::ZERO;
@@ -71,7 +71,7 @@ impl Host {
         }
     }
 
-    pub(super) fn peers(&self) -> Vec<(NodeId, Arc<Link>)> {
+    pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
         let inner = self.inner();
         let links = inner.links.iter();
         let others = links.filter(|(_, link)| !link.leads_to(&self.name));

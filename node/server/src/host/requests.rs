@@ -40,8 +40,8 @@ impl OpenRequest {
         }
     }
 
-    fn may_lock_out(&self) -> Option<SocketAddr> {
-        self.audit.as_ref()?.may_lock_out()
+    fn self_revoking_sender(&self) -> Option<SocketAddr> {
+        self.audit.as_ref()?.self_revoking_sender()
     }
 }
 
@@ -91,7 +91,7 @@ impl OpenRequests {
         self.by_frame
             .extend(request.frame().map(|frame| (frame, id)));
         self.own_revocations
-            .extend(request.may_lock_out().map(|sender| (sender, id)));
+            .extend(request.self_revoking_sender().map(|sender| (sender, id)));
         self.by_id.insert(id, request);
     }
 
@@ -100,7 +100,7 @@ impl OpenRequests {
         if let Some(frame) = request.frame() {
             self.by_frame.remove(&(frame, id));
         }
-        if let Some(sender) = request.may_lock_out() {
+        if let Some(sender) = request.self_revoking_sender() {
             self.own_revocations.remove(&(sender, id));
         }
         Some(request)
@@ -112,7 +112,7 @@ impl OpenRequests {
     }
 
     /// Sets the kind under which the metrics count a request.
-    pub(super) fn count_as(&mut self, id: u64, op: Op) {
+    pub(super) fn set_metrics_op(&mut self, id: u64, op: Op) {
         self.by_id.entry(id).and_modify(|request| request.op = op);
     }
 

@@ -12,7 +12,7 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use crate::{access::Connections, memory::pool::BytePool, os::process::resident};
+use crate::{access::Connections, memory::pool::BytePool, os::process::resident_memory};
 
 /// The fastest growth of the process that the pauses between two checks allow for, in bytes a millisecond.
 const GROWTH: usize = 2 << 20;
@@ -33,7 +33,7 @@ const HUGE_PAGES_ROOM: usize = 256 << 20;
 /// When the process is large, the allocator returns freed memory to the system at once, which costs page
 /// faults. If it still grows, the `pools` admit only one large request or read at a time. At last, the
 /// numbers of idle HTTP `connections` and of their waiters stop growing.
-pub(crate) fn watch(
+pub(crate) fn spawn_memory_monitor(
     budget: usize,
     pools: [Arc<BytePool>; 3],
     connections: Arc<Connections>,
@@ -56,7 +56,7 @@ pub(crate) fn watch(
         let mut blocked = None;
         loop {
             // Reading fails while the process has no file descriptor left, and without `/proc`.
-            let bytes = resident().unwrap_or(0);
+            let bytes = resident_memory().unwrap_or(0);
             if budget.saturating_sub(bytes) < HUGE_PAGES_ROOM {
                 // A system that refuses this has no such pages.
                 #[cfg(target_os = "linux")]

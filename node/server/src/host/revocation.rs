@@ -24,7 +24,7 @@ const IN_USE_MAX: usize = 1_024;
 
 impl Host {
     /// Returns the user of a token that is valid now.
-    pub(crate) fn user_of_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
+    pub(crate) fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
         let user = self.token_owner(token).ok_or(BadCredential::Foreign)?;
         self.check_user(&user)?;
         Ok(user)
@@ -37,7 +37,7 @@ impl Host {
     /// Writes a refusal to the audit log. Names the token's user also if it is revoked or has expired.
     pub(crate) fn audit_refusal(&self, token: &str, action: &str, why: &str) {
         let owner = self.token_owner(token);
-        audit::refusal(owner.as_ref().map(|user| &user.principal), action, why);
+        audit::log_refusal(owner.as_ref().map(|user| &user.principal), action, why);
     }
 
     /// Fails if a credential is no longer valid.
@@ -48,7 +48,7 @@ impl Host {
         {
             return Err(BadCredential::Expired(user.to_string()));
         }
-        let access = self.access();
+        let access = self.access_table();
         let id = &user.principal.credential;
         let is_revoked = match &user.proof {
             Proof::Token { signer } if !self.tokens.load().trusts(signer) => {
@@ -79,23 +79,26 @@ impl Host {
     }
 
     /// Ends the access of all whose credentials are no longer valid. Never returns.
-    pub(crate) async fn sweep(self: Arc<Self>) {
+    pub(crate) async fn run_credential_sweep(self: Arc<Self>) {
         loop {
             sleep(SWEEP_EVERY).await;
             audit::report_suppressed();
             // A line for each of thousands of connections would overflow the log's queue.
             let mut entries = BTreeMap::new();
-            for (user, address, why) in self.connections.sweep(|user| self.check_user(user)) {
+            for (user, address, why) in self
+                .connections
+                .evict_invalid_users(|user| self.check_user(user))
+            {
                 let key = (user.principal.credential, address.ip());
                 let (.., count) = entries.entry(key).or_insert((user, address, why, 0));
                 *count += 1;
             }
             for (user, address, why, count) in entries.into_values() {
-                audit::access_ended(&user.principal, address, count, &why.to_string());
+                audit::log_access_ended(&user.principal, address, count, &why.to_string());
             }
             let links: Vec<_> = self.inner().links.values().cloned().collect();
             for link in links {
-                link.check_again();
+                link.recheck_certificate();
             }
         }
     }
@@ -107,7 +110,7 @@ impl Host {
 
     /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
     pub(crate) fn cancel_connection(&self, send_queue: &SendQueue) {
-        self.input(|inner, now| {
+        self.drive_node(|inner, now| {
             let ids = inner.open.cancel_connection(send_queue);
             inner.node.handle_cancel(now, &ids);
         });

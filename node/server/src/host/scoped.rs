@@ -15,7 +15,7 @@ pub(super) struct ScopedRequest {
 
 impl ScopedRequest {
     /// Returns `None` if the check at the request's start is enough.
-    pub(super) fn of(principal: &Principal, request: &Request) -> Option<Box<Self>> {
+    pub(super) fn for_request(principal: &Principal, request: &Request) -> Option<Box<Self>> {
         if !principal.scoped {
             return None;
         }
@@ -35,7 +35,7 @@ impl ScopedRequest {
     }
 
     /// Returns an error if the user may no longer read the bucket that the request waits on.
-    pub(super) fn refusal(&self, access: &AccessTable) -> Option<ErrorBody> {
+    pub(super) fn access_error(&self, access: &AccessTable) -> Option<ErrorBody> {
         access
             .check(&self.principal, Right::read(self.watched.as_ref()?))
             .err()

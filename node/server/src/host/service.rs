@@ -30,7 +30,7 @@ pub(crate) struct Service {
 }
 
 impl Host {
-    pub(crate) fn service(&self) -> Service {
+    pub(crate) fn service_status(&self) -> Service {
         let inner = self.inner();
         let view = inner.node.view();
         let stage = if view.is_ready() {
@@ -51,7 +51,7 @@ impl Host {
 
     /// The number of members of which this node needs a majority, and the names of those that it does not
     /// reach. They are the members of its site if that can work alone, and else all.
-    pub(crate) fn reach(&self) -> (usize, Vec<String>) {
+    pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
         let inner = self.inner();
         let view = inner.node.view();
         let near = view.needed_members();
@@ -74,12 +74,12 @@ impl Host {
 
     /// False only if this node knows the bucket, and it has another mode.
     pub(crate) fn may_be_strong(&self, bucket: &str) -> bool {
-        self.bucket(bucket)
+        self.bucket_info(bucket)
             .is_none_or(|info| info.mode == quorate_wire::Mode::Strong)
     }
 
     /// Returns the settings of a bucket, if this node knows it.
-    pub(crate) fn bucket(&self, name: &str) -> Option<Arc<BucketInfo>> {
+    pub(crate) fn bucket_info(&self, name: &str) -> Option<Arc<BucketInfo>> {
         self.inner().node.view().bucket(name)
     }
 
@@ -91,8 +91,8 @@ impl Host {
         }
         // A barred node has no link.
         let peer = self
-            .link(NodeId::of_name(name))
-            .and_then(|link| link.peer());
+            .link_to(NodeId::of_name(name))
+            .and_then(|link| link.peer_certificate());
         peer.is_some_and(|peer| self.check_user(&peer).is_ok())
     }
 
@@ -111,7 +111,7 @@ impl Host {
     }
 
     /// Tells the peers where this node serves a protocol, or that it does not now.
-    pub(crate) fn offer(&self, protocol: ClientProtocol, address: Option<String>) {
-        self.input(|inner, now| inner.node.offer(now, protocol, address));
+    pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
+        self.drive_node(|inner, now| inner.node.offer(now, protocol, address));
     }
 }

@@ -18,7 +18,7 @@ pub(super) enum ResponseFormat {
 }
 
 impl ResponseFormat {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(super) fn negotiate(headers: &HeaderMap) -> Self {
         let json = quality(headers, "application/json");
         let value =
             quality(headers, "application/octet-stream").max(quality(headers, "text/plain"));
@@ -100,8 +100,11 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());
-            assert_eq!(ResponseFormat::of(&headers), wanted, "{accept}");
+            assert_eq!(ResponseFormat::negotiate(&headers), wanted, "{accept}");
         }
-        assert_eq!(ResponseFormat::of(&HeaderMap::new()), ResponseFormat::Value);
+        assert_eq!(
+            ResponseFormat::negotiate(&HeaderMap::new()),
+            ResponseFormat::Value
+        );
     }
 }

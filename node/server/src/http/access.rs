@@ -25,17 +25,17 @@ impl HttpFrontend {
         registration: &Registration,
         headers: &HeaderMap,
     ) -> Result<CancellationToken, HttpError> {
-        self.register(registration, self.user(headers)?)
+        self.register_connection(registration, self.authenticate(headers)?)
     }
 
-    fn register(
+    fn register_connection(
         &self,
         registration: &Registration,
         user: Arc<User>,
     ) -> Result<CancellationToken, HttpError> {
         registration.authenticate(user).map_err(|_| {
-            self.host.metrics.refused(Limit::HttpConnections);
-            HttpError::overloaded(Limit::HttpConnections).with(header::CONNECTION, "close")
+            self.host.metrics.count_refused(Limit::HttpConnections);
+            HttpError::overloaded(Limit::HttpConnections).with_header(header::CONNECTION, "close")
         })
     }
 
@@ -47,9 +47,9 @@ impl HttpFrontend {
         next: Next,
     ) -> Response {
         // Without a valid token nothing is cancelled: the handlers refuse what needs one.
-        let user = self.user(request.headers()).ok();
+        let user = self.authenticate(request.headers()).ok();
         let ended = match user
-            .map(|user| self.register(registration, user))
+            .map(|user| self.register_connection(registration, user))
             .transpose()
         {
             Ok(ended) => ended.unwrap_or_default(),
@@ -58,7 +58,7 @@ impl HttpFrontend {
         let only_reads = request.method().is_safe();
         match ended.run_until_cancelled(next.run(request)).await {
             Some(response) => response,
-            None if only_reads => access_ended().into_response(),
+            None if only_reads => access_ended_error().into_response(),
             None => {
                 let message = "the token expired or was revoked during this request, which may or may not \
                     have been applied";
@@ -89,15 +89,19 @@ impl HttpFrontend {
 
     /// Returns the user and role of a request's bearer token. The node checks the role later.
     pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
-        Ok(self.user(headers)?.principal.clone())
+        Ok(self.authenticate(headers)?.principal.clone())
     }
 
     /// Refuses a request before its body is read. The node checks the same right again.
-    pub(super) fn require(&self, principal: &Principal, right: Right<'_>) -> Result<(), HttpError> {
-        Ok(self.host.access().check(principal, right)?)
+    pub(super) fn require_right(
+        &self,
+        principal: &Principal,
+        right: Right<'_>,
+    ) -> Result<(), HttpError> {
+        Ok(self.host.access_table().check(principal, right)?)
     }
 
-    fn user(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
+    fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
         let refuse = |message: &str| Err(unauthorized(message));
         let Some(given) = headers.get(header::AUTHORIZATION) else {
             return refuse(
@@ -111,24 +115,24 @@ impl HttpFrontend {
             return refuse("the only supported authorization scheme is Bearer");
         }
         self.host
-            .user_of_token(token)
+            .authenticate_token(token)
             .or_else(|error| refuse(&error.to_string()))
     }
 }
 
 fn unauthorized(message: &str) -> HttpError {
     let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
-    refusal.with(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")
+    refusal.with_header(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")
 }
 
 /// Returns the error that ends a read or a stream whose token is no longer valid.
-pub(super) fn access_ended() -> HttpError {
+pub(super) fn access_ended_error() -> HttpError {
     unauthorized("the token has expired or has been revoked")
 }
 
 /// Whether a request addresses this node by an IP address, `localhost`, one of `names`, or the name of a
 /// proxy's upstream.
-pub(super) fn is_for_us(request: &Request, names: &[String]) -> bool {
+pub(super) fn has_allowed_host(request: &Request, names: &[String]) -> bool {
     let mut hosts = request.headers().get_all(header::HOST).iter();
     let (Some(host), None) = (hosts.next(), hosts.next()) else {
         return false;

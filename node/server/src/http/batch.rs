@@ -25,13 +25,13 @@ use serde_json::{Map, Value, json};
 
 use super::{
     body::{detect_disconnect, receive},
-    refusal::{HttpError, invalid, status},
+    refusal::{HttpError, http_status, invalid},
     target, unused,
     web::{HttpFrontend, HttpState},
     write_spec::{Precondition, Translated, WriteKind, WriteSpec},
 };
 use crate::{
-    memory::{estimates::bytes_of, pool::ByteLease},
+    memory::{estimates::total_value_bytes, pool::ByteLease},
     net::{buffers::Buffers, codec::ANSWER_PARTS},
     view::{
         self,
@@ -125,19 +125,23 @@ struct BatchOperation {
 }
 
 impl BatchOperation {
-    fn translate(
+    fn into_request(
         &self,
         name: Name,
         timeout_ms: u32,
         may_be_strong: impl FnOnce(&str) -> bool,
     ) -> Result<Translated, ErrorBody> {
         match self.op {
-            BatchVerb::Get => self.get(name, timeout_ms).map(Translated::get),
-            BatchVerb::Write(kind) => self.write(kind, name, timeout_ms)?.translate(may_be_strong),
+            BatchVerb::Get => self
+                .to_get_request(name, timeout_ms)
+                .map(Translated::from_get),
+            BatchVerb::Write(kind) => self
+                .to_write_spec(kind, name, timeout_ms)?
+                .into_request(may_be_strong),
         }
     }
 
-    fn get(&self, name: Name, timeout_ms: u32) -> Result<GetRequest, ErrorBody> {
+    fn to_get_request(&self, name: Name, timeout_ms: u32) -> Result<GetRequest, ErrorBody> {
         let of_writes = [
             ("value", self.value.is_some()),
             ("value_base64", self.value_base64.is_some()),
@@ -155,32 +159,36 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        unused::refuse("a get", &of_writes)?;
+        unused::refuse_inputs("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
             sort: name.sort,
             r: self.r,
             pr: self.pr,
-            sites: self.sites()?,
+            sites: self.parse_sites()?,
             timeout_ms,
             ..GetRequest::default()
         })
     }
 
-    fn write(
+    fn to_write_spec(
         &self,
         kind: WriteKind,
         name: Name,
         timeout_ms: u32,
     ) -> Result<WriteSpec<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        unused::refuse("a write", &of_reads)?;
+        unused::refuse_inputs("a write", &of_reads)?;
         Ok(WriteSpec {
             kind,
             bucket: &self.bucket,
             name,
-            value: bytes("value", self.value.as_deref(), self.value_base64.as_deref())?,
+            value: decode_text_or_base64(
+                "value",
+                self.value.as_deref(),
+                self.value_base64.as_deref(),
+            )?,
             value_input: if self.value.is_some() {
                 "value"
             } else {
@@ -200,13 +208,13 @@ impl BatchOperation {
             retry: self.retry,
             w: self.w,
             pw: self.pw,
-            sites: self.sites()?,
+            sites: self.parse_sites()?,
             sloppy: self.sloppy,
             timeout_ms,
         })
     }
 
-    fn sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
+    fn parse_sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
         let parse = |sites: &Value| {
             sites
                 .as_str()
@@ -216,9 +224,10 @@ impl BatchOperation {
         sites.map_err(|error: quorate_wire::BadSites| invalid(error.to_string()))
     }
 
-    fn name(&self) -> Result<Name, ErrorBody> {
-        let key = bytes("key", self.key.as_deref(), self.key_base64.as_deref())?;
-        let sort = bytes("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
+    fn parse_key_name(&self) -> Result<Name, ErrorBody> {
+        let key = decode_text_or_base64("key", self.key.as_deref(), self.key_base64.as_deref())?;
+        let sort =
+            decode_text_or_base64("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
         let key = key.ok_or_else(|| invalid("an operation needs a key"))?;
         Ok(Name::new(key, sort.unwrap_or_default()))
     }
@@ -244,13 +253,13 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
-        web.host.metrics.limit_reached(Limit::BatchOperations);
+        web.host.metrics.count_limit_reached(Limit::BatchOperations);
         return Err(HttpError::bad(format!(
             "a batch has at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
         )));
     }
-    let timeout_ms = target::timeout_ms(batch.timeout.as_deref())?;
+    let timeout_ms = target::parse_timeout_ms(batch.timeout.as_deref())?;
     detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
@@ -266,7 +275,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             && expected_bytes < room
             && let Some(operation) = operations.next()
         {
-            let (begun, answer) = begin(&web, &principal, operation, timeout_ms);
+            let (begun, answer) = start_operation(&web, &principal, operation, timeout_ms);
             expected_bytes += begun.expected_bytes;
             waiting.push_back(answer.map(|answer| (begun, answer)));
         }
@@ -277,7 +286,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
         results.push(&web, begun, answer);
     }
     let all = Map::from_iter([("results".to_owned(), results.all.into())]);
-    Ok(web.json(&principal, &all.into()))
+    Ok(web.json_response(&principal, &all.into()))
 }
 
 struct Results {
@@ -290,17 +299,18 @@ impl Results {
     fn push(&mut self, web: &HttpFrontend, begun: PendingOperation, answer: Answer) {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
-        Buffers::check(self.held.pool(), &mut answer, usize::MAX, |limit| {
-            web.host.metrics.refused(limit);
+        Buffers::refuse_if_no_room(self.held.pool(), &mut answer, usize::MAX, |limit| {
+            web.host.metrics.count_refused(limit);
         });
         let bucket = &begun.bucket;
         let key = &begun.key;
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
-                let bytes = bytes_of(&reply.siblings) + escapes_of(&reply.siblings);
+                let bytes =
+                    total_value_bytes(&reply.siblings) + json_escape_overhead(&reply.siblings);
                 if self.held.bytes() + bytes > ANSWER_BYTES_MAX {
-                    web.host.metrics.refused(Limit::BatchAnswerBytes);
-                    failed(ErrorBody::overloaded(
+                    web.host.metrics.count_refused(Limit::BatchAnswerBytes);
+                    error_result(ErrorBody::overloaded(
                         Limit::BatchAnswerBytes,
                         "limit batch_answer_bytes is reached: ask for this key in another batch",
                     ))
@@ -323,7 +333,7 @@ impl Results {
             }
             quorate_wire::Response::Error(error) => {
                 let unmet = begun.is_conditional && error.code == ErrorCode::Conflict;
-                let (status, json) = failed(error);
+                let (status, json) = error_result(error);
                 let unmet = unmet.then_some(StatusCode::PRECONDITION_FAILED);
                 (unmet.unwrap_or(status), json)
             }
@@ -339,7 +349,7 @@ impl Results {
             | quorate_wire::Response::Ring(_)
             | quorate_wire::Response::Status(_)
             | quorate_wire::Response::Maintenance(_)
-            | quorate_wire::Response::RingChange(_)) => failed(ErrorBody::new(
+            | quorate_wire::Response::RingChange(_)) => error_result(ErrorBody::new(
                 ErrorCode::Internal,
                 format!("the node answered with message kind {}", other.kind()),
             )),
@@ -355,7 +365,7 @@ impl Results {
 }
 
 /// Returns the bytes that JSON adds to text values: six characters stand for most control characters.
-fn escapes_of(siblings: &[quorate_wire::Version]) -> usize {
+fn json_escape_overhead(siblings: &[quorate_wire::Version]) -> usize {
     let values = siblings
         .iter()
         .filter_map(|version| version.value.as_deref());
@@ -366,36 +376,36 @@ fn escapes_of(siblings: &[quorate_wire::Version]) -> usize {
         .sum()
 }
 
-fn failed(error: ErrorBody) -> (StatusCode, Value) {
-    (status(error.code), error_json(&error))
+fn error_result(error: ErrorBody) -> (StatusCode, Value) {
+    (http_status(error.code), error_json(&error))
 }
 
 /// Translates an operation. The future carries it out.
-fn begin(
+fn start_operation(
     web: &HttpFrontend,
     principal: &Principal,
     operation: BatchOperation,
     timeout_ms: u32,
 ) -> (PendingOperation, impl Future<Output = Answer>) {
-    let name = operation.name();
+    let name = operation.parse_key_name();
     let may_be_strong = |bucket: &str| web.host.may_be_strong(bucket);
     let translated = name
         .clone()
-        .and_then(|name| operation.translate(name, timeout_ms, may_be_strong));
+        .and_then(|name| operation.into_request(name, timeout_ms, may_be_strong));
     let valid = translated.as_ref().ok();
     let begun = PendingOperation {
         bucket: operation.bucket,
         key: name.unwrap_or_default(),
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),
-        expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.expect(&valid.request)),
+        expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.estimate(&valid.request)),
     };
     let answer = async move {
-        let mut request = translated?.complete(web, principal).await?;
+        let mut request = translated?.prepare_request(web, principal).await?;
         let _permit = web.admit(&mut request, principal).await?;
-        let pending = web.host.ask(request, principal);
+        let pending = web.host.submit_request(request, principal);
         let op_id = pending.op_id();
         // A request remains without an answer only if the node stops.
-        let response = web.outcome(pending).await.unwrap_or_else(|| {
+        let response = web.await_response(pending).await.unwrap_or_else(|| {
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });
@@ -404,7 +414,11 @@ fn begin(
     (begun, answer)
 }
 
-fn bytes(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Option<Bytes>, ErrorBody> {
+fn decode_text_or_base64(
+    name: &str,
+    text: Option<&str>,
+    base64: Option<&str>,
+) -> Result<Option<Bytes>, ErrorBody> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(invalid(format!("give {name} or {name}_base64, not both"))),
         (Some(text), None) => Ok(Some(Bytes::copy_from_slice(text.as_bytes()))),
@@ -425,7 +439,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        let translated = operation.translate(Name::plain(key), 7, |_| false);
+        let translated = operation.into_request(Name::plain(key), 7, |_| false);
         translated
             .map(|valid| valid.request)
             .map_err(|error| error.code)

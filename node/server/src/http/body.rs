@@ -15,7 +15,7 @@ use tokio::{task::yield_now, time::timeout};
 use super::{refusal::HttpError, web::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_BYTES},
-    net::buffers::{MEMORY_WAIT, no_memory},
+    net::buffers::{MEMORY_WAIT, refuse_for_memory},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
@@ -23,10 +23,10 @@ const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn too_long() -> HttpError {
+fn too_long_error() -> HttpError {
     let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
     HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
-        .with(header::CONNECTION, "close")
+        .with_header(header::CONNECTION, "close")
 }
 
 /// Receives the body of a request, and reserves memory for it.
@@ -40,7 +40,7 @@ pub(super) async fn receive(
     let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
     let length = length.unwrap_or(BODY_BYTES_MAX);
     if length > BODY_BYTES_MAX {
-        return Err(too_long());
+        return Err(too_long_error());
     }
     let pool = web.host.buffers.requests.of(&principal.name);
     let received = timeout(BODY_TIMEOUT, collect(web, pool.charge(0), body, length));
@@ -50,7 +50,7 @@ pub(super) async fn receive(
     received.unwrap_or_else(|_| {
         let message = "the body took too long to arrive; nothing was applied";
         let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
-        Err(refusal.with(header::CONNECTION, "close"))
+        Err(refusal.with_header(header::CONNECTION, "close"))
     })
 }
 
@@ -61,7 +61,12 @@ async fn collect(
     mut body: Body,
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
-    let refuse = |_| HttpError::from(no_memory(Limit::RequestBytesInFlight, &web.host.metrics));
+    let refuse = |_| {
+        HttpError::from(refuse_for_memory(
+            Limit::RequestBytesInFlight,
+            &web.host.metrics,
+        ))
+    };
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
@@ -70,11 +75,11 @@ async fn collect(
             continue;
         };
         if BODY_BYTES_MAX < whole.len() + data.len() {
-            return Err(too_long());
+            return Err(too_long_error());
         }
         let arrived = whole.len() + data.len();
         if SMALL_BYTES < arrived {
-            timeout(MEMORY_WAIT, held.cover(arrived, length))
+            timeout(MEMORY_WAIT, held.grow_to_cover(arrived, length))
                 .await
                 .map_err(refuse)?;
         }

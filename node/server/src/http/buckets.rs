@@ -41,8 +41,15 @@ pub(super) async fn show(
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(&headers)?;
-    let bucket = ask(&web, &principal, BucketRequest::Show { name: names(name)? }).await?;
-    Ok(answer(StatusCode::OK, bucket))
+    let bucket = send_bucket_request(
+        &web,
+        &principal,
+        BucketRequest::Show {
+            name: path_params(name)?,
+        },
+    )
+    .await?;
+    Ok(bucket_response(StatusCode::OK, bucket))
 }
 
 /// Creates the bucket, or changes the given settings if it exists.
@@ -52,25 +59,25 @@ pub(super) async fn put(
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let name = names(name)?;
-    web.require(&principal, Right::ADMIN)?;
-    let options: BucketOptions = body(&web, request).await?;
+    let name = path_params(name)?;
+    web.require_right(&principal, Right::ADMIN)?;
+    let options: BucketOptions = read_json_body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).of(&name);
-    let error = match ask(&web, &principal, create).await {
-        Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
+    let error = match send_bucket_request(&web, &principal, create).await {
+        Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
         Err(error) if error.is_conflict() || error.is_transient() => error,
         Err(error) => return Err(error),
     };
     let show = BucketRequest::Show { name: name.clone() };
-    let bucket = match ask(&web, &principal, show).await {
+    let bucket = match send_bucket_request(&web, &principal, show).await {
         // This needs no majority, so an application can also start on the small side of a network partition.
         Ok(bucket) if has_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
-            ask(&web, &principal, BucketChange::Set(options).of(name)).await?
+            send_bucket_request(&web, &principal, BucketChange::Set(options).of(name)).await?
         }
         Ok(_) | Err(_) => return Err(error),
     };
-    Ok(answer(StatusCode::OK, bucket))
+    Ok(bucket_response(StatusCode::OK, bucket))
 }
 
 pub(super) async fn remove(
@@ -79,8 +86,8 @@ pub(super) async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
-    let request = BucketChange::Drop.of(names(name)?).within(TIMEOUT_MS);
-    web.ask(request, &principal).await?;
+    let request = BucketChange::Drop.of(path_params(name)?).within(TIMEOUT_MS);
+    web.send_request(request, &principal).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -91,9 +98,9 @@ pub(super) async fn put_index(
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let (bucket, name) = names(path)?;
-    web.require(&principal, Right::ADMIN)?;
-    let IndexBody { pointer, kind } = body(&web, request).await?;
+    let (bucket, name) = path_params(path)?;
+    web.require_right(&principal, Right::ADMIN)?;
+    let IndexBody { pointer, kind } = read_json_body(&web, request).await?;
     let index = IndexInfo {
         name,
         pointer,
@@ -101,12 +108,13 @@ pub(super) async fn put_index(
         id: 0,
     };
     let create = BucketChange::CreateIndex(index.clone()).of(&bucket);
-    let error = match ask(&web, &principal, create).await {
-        Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
+    let error = match send_bucket_request(&web, &principal, create).await {
+        Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
         Err(error) if error.is_conflict() || error.is_transient() => error,
         Err(error) => return Err(error),
     };
-    let bucket = ask(&web, &principal, BucketRequest::Show { name: bucket }).await?;
+    let bucket =
+        send_bucket_request(&web, &principal, BucketRequest::Show { name: bucket }).await?;
     let is_same = |other: &IndexInfo| {
         IndexInfo {
             id: 0,
@@ -114,7 +122,7 @@ pub(super) async fn put_index(
         } == index
     };
     if bucket.indexes.iter().any(is_same) {
-        Ok(answer(StatusCode::OK, bucket))
+        Ok(bucket_response(StatusCode::OK, bucket))
     } else {
         Err(error)
     }
@@ -126,8 +134,8 @@ pub(super) async fn remove_index(
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
-    let (bucket, name) = names(path)?;
-    ask(&web, &principal, BucketChange::DropIndex(name).of(bucket)).await?;
+    let (bucket, name) = path_params(path)?;
+    send_bucket_request(&web, &principal, BucketChange::DropIndex(name).of(bucket)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -141,13 +149,16 @@ fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     wanted.all(|(setting, value)| value.is_null() || has[setting] == *value)
 }
 
-pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
+pub(super) fn path_params<T>(path: Names<T>) -> Result<T, HttpError> {
     path.map(|path| path.0)
         .map_err(|error| HttpError::bad(error.body_text()))
 }
 
 /// Reads a JSON body. An empty one counts as `{}`.
-async fn body<T: DeserializeOwned>(web: &HttpFrontend, request: Request) -> Result<T, HttpError> {
+async fn read_json_body<T: DeserializeOwned>(
+    web: &HttpFrontend,
+    request: Request,
+) -> Result<T, HttpError> {
     let (head, body) = request.into_parts();
     let principal = web.principal(&head.headers)?;
     let (body, _held) = receive(web, &principal, &head.headers, body).await?;
@@ -156,20 +167,21 @@ async fn body<T: DeserializeOwned>(web: &HttpFrontend, request: Request) -> Resu
         .map_err(|error| HttpError::bad(format!("the body is wrong: {error}")))
 }
 
-async fn ask(
+async fn send_bucket_request(
     web: &HttpFrontend,
     principal: &Principal,
     request: BucketRequest,
 ) -> Result<BucketInfo, HttpError> {
-    let quorate_wire::Response::Bucket(bucket) =
-        web.ask(request.within(TIMEOUT_MS), principal).await?
+    let quorate_wire::Response::Bucket(bucket) = web
+        .send_request(request.within(TIMEOUT_MS), principal)
+        .await?
     else {
         return Err(HttpError::unexpected_answer());
     };
     Ok(bucket)
 }
 
-fn answer(status: StatusCode, bucket: BucketInfo) -> Response {
+fn bucket_response(status: StatusCode, bucket: BucketInfo) -> Response {
     let shown = BucketInfo {
         id: None,
         version_bound: None,

@@ -39,7 +39,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
         }
         timeout(IN_FLIGHT_GRACE, stream.read_u8()).await??;
         if let Some(limit) = refusal {
-            web.host.metrics.refused(limit);
+            web.host.metrics.count_refused(limit);
         }
         copy(stream, &mut sink()).await
     };

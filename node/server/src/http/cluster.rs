@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::{
     refusal::HttpError,
-    target::{KeyPath, query},
+    target::{KeyPath, parse_query},
     web::{HttpFrontend, HttpState},
 };
 use crate::{
@@ -35,12 +35,12 @@ const TIMEOUT_MS: u32 = 5_000;
 
 type JsonResult = Result<Json<Value>, HttpError>;
 
-async fn ask(
+async fn authenticate_and_send(
     web: &HttpFrontend,
     headers: &HeaderMap,
     request: quorate_wire::Request,
 ) -> Result<quorate_wire::Response, HttpError> {
-    web.ask(request, &web.principal(headers)?).await
+    web.send_request(request, &web.principal(headers)?).await
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -53,7 +53,7 @@ pub(super) struct StatusBody<'a> {
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
 pub(super) async fn status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Status(reply) =
-        ask(&web, &headers, quorate_wire::Request::Status).await?
+        authenticate_and_send(&web, &headers, quorate_wire::Request::Status).await?
     else {
         return Err(HttpError::unexpected_answer());
     };
@@ -96,7 +96,7 @@ pub(super) async fn nodes(
     let members = web.host.http_addresses().into_iter();
     let nodes = members.filter_map(|(member, offered)| {
         let http = if member.name == web.host.name {
-            web.settings.address.offer()?
+            web.settings.address.advertised()?
         } else {
             offered?
         };
@@ -125,7 +125,7 @@ pub(super) async fn sync(State(web): HttpState, headers: HeaderMap) -> JsonResul
     }
     .within(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
-        ask(&web, &headers, request).await?
+        authenticate_and_send(&web, &headers, request).await?
     else {
         return Err(HttpError::unexpected_answer());
     };
@@ -144,14 +144,14 @@ pub(super) struct RingBody<'a> {
 /// that move.
 pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Ring(reply) =
-        ask(&web, &headers, quorate_wire::Request::Ring).await?
+        authenticate_and_send(&web, &headers, quorate_wire::Request::Ring).await?
     else {
         return Err(HttpError::unexpected_answer());
     };
     let ring = Ring::from_bytes(&reply.ring);
     let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
     // Report the largest n of any bucket, because the ring's preference lists may be longer than that.
-    let buckets = list(&web, &headers).await?;
+    let buckets = list_buckets(&web, &headers).await?;
     let mut placements: Vec<_> = buckets.iter().map(BucketInfo::placement).collect();
     placements.sort_unstable();
     placements.dedup();
@@ -167,9 +167,14 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
     })))
 }
 
-async fn list(web: &HttpFrontend, headers: &HeaderMap) -> Result<Vec<BucketInfo>, HttpError> {
+async fn list_buckets(
+    web: &HttpFrontend,
+    headers: &HeaderMap,
+) -> Result<Vec<BucketInfo>, HttpError> {
     let request = BucketRequest::List.within(TIMEOUT_MS);
-    let quorate_wire::Response::Buckets(list) = ask(web, headers, request).await? else {
+    let quorate_wire::Response::Buckets(list) =
+        authenticate_and_send(web, headers, request).await?
+    else {
         return Err(HttpError::unexpected_answer());
     };
     Ok(list)
@@ -177,7 +182,7 @@ async fn list(web: &HttpFrontend, headers: &HeaderMap) -> Result<Vec<BucketInfo>
 
 /// `/v1/buckets`: the output of `bucket list`.
 pub(super) async fn buckets(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let buckets = &list(&web, &headers).await?;
+    let buckets = &list_buckets(&web, &headers).await?;
     Ok(Json(view::json(BucketsView { buckets })))
 }
 
@@ -197,16 +202,17 @@ pub(super) struct ExplainQuery {
 
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.
 pub(super) async fn explain(State(web): HttpState, request: Request) -> JsonResult {
-    query::<ExplainQuery>(request.uri())?;
-    let target = KeyPath::of(request.uri(), "/v1/explain/")?;
-    let key = target.name()?;
+    parse_query::<ExplainQuery>(request.uri())?;
+    let target = KeyPath::from_uri(request.uri(), "/v1/explain/")?;
+    let key = target.key_name()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
         key: key.key.clone(),
         sort: key.sort.clone(),
         timeout_ms: TIMEOUT_MS,
     });
-    let quorate_wire::Response::Explained(reply) = ask(&web, request.headers(), explain).await?
+    let quorate_wire::Response::Explained(reply) =
+        authenticate_and_send(&web, request.headers(), explain).await?
     else {
         return Err(HttpError::unexpected_answer());
     };
@@ -224,7 +230,9 @@ pub(super) struct TransfersBody<'a> {
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
 pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Transfers.within(TIMEOUT_MS);
-    let quorate_wire::Response::RingChange(answer) = ask(&web, &headers, request).await? else {
+    let quorate_wire::Response::RingChange(answer) =
+        authenticate_and_send(&web, &headers, request).await?
+    else {
         return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(TransfersBody {
@@ -236,7 +244,8 @@ pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> Json
 /// `/v1/plan`: the output of `ring plan`.
 pub(super) async fn plan(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Plan.within(TIMEOUT_MS);
-    let quorate_wire::Response::Plan(plan) = ask(&web, &headers, request).await? else {
+    let quorate_wire::Response::Plan(plan) = authenticate_and_send(&web, &headers, request).await?
+    else {
         return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(PlanView::new(&plan))))

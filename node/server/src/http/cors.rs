@@ -22,7 +22,7 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    pub(super) fn of(request: &Request, allowed: &[String]) -> Self {
+    pub(super) fn from_request(request: &Request, allowed: &[String]) -> Self {
         let Some(origin) = request.headers().get(header::ORIGIN) else {
             return Self::Absent;
         };
@@ -36,7 +36,7 @@ impl Origin {
 
     /// Answers the request if it is a preflight. That needs no token and meets no limit, because a page
     /// could not see why its preflight was refused.
-    pub(super) fn preflight(&self, request: &Request) -> Option<Response> {
+    pub(super) fn answer_preflight(&self, request: &Request) -> Option<Response> {
         let asked = request.headers();
         if request.method() != Method::OPTIONS
             || !asked.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
@@ -61,7 +61,7 @@ impl Origin {
     }
 
     /// Lets an allowed origin read an answer, and all headers that the answer has so far.
-    pub(super) fn allow_reading(self, headers: &mut HeaderMap) {
+    pub(super) fn add_cors_headers(self, headers: &mut HeaderMap) {
         match self {
             Self::Absent => return,
             Self::Unlisted => {}

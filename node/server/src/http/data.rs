@@ -21,10 +21,14 @@ use serde_json::Value;
 
 use super::{
     accept::ResponseFormat,
-    headers::{CONTEXT, OP_ID, known_tag, set, set_context, set_siblings, set_version},
+    headers::{
+        CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
+    },
     proxy,
     refusal::HttpError,
-    target::{KeyPath, bytes_of, query, sites_of, timeout_ms, wait_of},
+    target::{
+        KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
+    },
     web::HttpFrontend,
 };
 use crate::view::{
@@ -73,22 +77,25 @@ pub(super) async fn get(
     target: KeyPath,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let query: GetQuery = query(request.uri())?;
-    let key = target.name()?;
+    let query: GetQuery = parse_query(request.uri())?;
+    let key = target.key_name()?;
     let headers = request.headers();
-    let get = request_of(&target, &query, session_contexts(headers)?)?;
-    let unless = known_tag(headers).and_then(|tag| tag.map(context_of).transpose());
+    let get = build_get_request(&target, &query, session_contexts(headers)?)?;
+    let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
     let wait_max = proxy::wait_max(&request);
     let answer = match (unless, &query.wait[..]) {
         // A cache may send tags of its own. The value is always a right answer to those.
-        (Ok(None) | Err(_), "") => web.ask(quorate_wire::Request::Get(get), principal).await?,
+        (Ok(None) | Err(_), "") => {
+            web.send_request(quorate_wire::Request::Get(get), principal)
+                .await?
+        }
         (unless, wait) => {
             let unless = unless?;
             let timeout_ms = get.timeout_ms;
-            web.wait_for(
+            web.long_poll(
                 || web.principal(headers),
                 Watched::Key { get, unless },
-                wait_of(wait)?.min(wait_max),
+                parse_wait(wait)?.min(wait_max),
                 timeout_ms,
             )
             .await?
@@ -97,25 +104,25 @@ pub(super) async fn get(
     let quorate_wire::Response::Got(got) = answer else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
-    let wanted = ResponseFormat::of(headers);
+    let wanted = ResponseFormat::negotiate(headers);
     let as_json = |status: StatusCode| {
         let json = view::json(ReadView::new(&target.bucket, &key, &got));
-        (status, web.json(principal, &json)).into_response()
+        (status, web.json_response(principal, &json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
-        [one] if wanted != ResponseFormat::Json => single(one),
+        [one] if wanted != ResponseFormat::Json => single_value_response(one),
         [_] => as_json(StatusCode::OK),
         _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if wanted == ResponseFormat::Multipart => multipart(web, principal, many),
+        many if wanted == ResponseFormat::Multipart => multipart_response(web, principal, many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
     let answered = format!("{}/{}", got.answered, got.asked);
     set(headers, REPLICAS, &answered);
-    set_siblings(headers, &got.siblings);
+    set_sibling_count(headers, &got.siblings);
     set_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
         set_context(headers, context);
@@ -125,44 +132,44 @@ pub(super) async fn get(
 
 /// Returns the causal contexts in the request's headers. The read must be at least as new as each.
 fn session_contexts(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
-    let parse = |text: &HeaderValue| context_of(text.to_str().unwrap_or("?"));
+    let parse = |text: &HeaderValue| parse_context(text.to_str().unwrap_or("?"));
     headers.get_all(CONTEXT).iter().map(parse).collect()
 }
 
-fn context_of(text: &str) -> Result<Bytes, HttpError> {
+fn parse_context(text: &str) -> Result<Bytes, HttpError> {
     let bad = |_| ErrorBody::new(ErrorCode::BadContext, TextError::Context.to_string());
     Ok(Context::from_text(text).map_err(bad)?.as_bytes().clone())
 }
 
-fn request_of(
+fn build_get_request(
     target: &KeyPath,
     query: &GetQuery,
     seen: Vec<Bytes>,
 ) -> Result<GetRequest, HttpError> {
-    let name = target.name()?;
+    let name = target.key_name()?;
     Ok(GetRequest {
         bucket: target.bucket.clone(),
         key: name.key,
         sort: name.sort,
         r: query.r,
         pr: query.pr,
-        sites: sites_of(query.sites.as_deref())?,
+        sites: parse_sites(query.sites.as_deref())?,
         seen,
-        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         background: false,
     })
 }
 
-fn type_of(version: &Version) -> &str {
+fn content_type_of(version: &Version) -> &str {
     version
         .content_type
         .as_ref()
         .map_or(BYTES, ContentType::as_str)
 }
 
-fn single(version: &Version) -> Response {
+fn single_value_response(version: &Version) -> Response {
     let value = version.value.clone().unwrap_or_default();
-    let mut response = ([(header::CONTENT_TYPE, type_of(version))], value).into_response();
+    let mut response = ([(header::CONTENT_TYPE, content_type_of(version))], value).into_response();
     let headers = response.headers_mut();
     set(headers, DOT, &version.dot);
     set(headers, WRITTEN_AT, &rfc3339(version.written_at_ms));
@@ -173,7 +180,7 @@ fn single(version: &Version) -> Response {
     response
 }
 
-fn multipart(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Response {
+fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Response {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
@@ -185,7 +192,7 @@ fn multipart(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Respon
         let head = format!(
             "--{boundary}\r\nContent-Type: {}\r\n{DOT}: {}\r\n{WRITTEN_AT}: {}\r\n\
              {OP_ID}: {}\r\n\r\n",
-            type_of(version),
+            content_type_of(version),
             version.dot,
             rfc3339(version.written_at_ms),
             hex(&version.op_id),
@@ -199,7 +206,7 @@ fn multipart(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Respon
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        web.host.buffers.hold(&to.name, body.into()),
+        web.host.buffers.charge_answer(&to.name, body.into()),
     )
         .into_response()
 }
@@ -221,29 +228,29 @@ pub(super) struct KeysQuery {
     timeout: Option<String>,
 }
 
-pub(super) async fn keys(
+pub(super) async fn list_keys(
     web: &HttpFrontend,
     principal: &Principal,
     bucket: String,
     uri: &Uri,
 ) -> Result<Response, HttpError> {
-    let query: KeysQuery = query(uri)?;
+    let query: KeysQuery = parse_query(uri)?;
     let request = quorate_wire::Request::Keys(KeysRequest {
         bucket: bucket.clone(),
-        prefix: bytes_of(uri, "prefix")?,
-        cursor: cursor_of(&query.cursor)?,
+        prefix: param_bytes_or_empty(uri, "prefix")?,
+        cursor: parse_cursor(&query.cursor)?,
         limit: query.limit.unwrap_or(PAGE_LIMIT),
         r: None,
-        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
     });
-    let quorate_wire::Response::Keys(reply) = web.ask(request, principal).await? else {
+    let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
         return Err(HttpError::unexpected_answer());
     };
-    Ok(axum::Json(page(&bucket, &reply)).into_response())
+    Ok(axum::Json(keys_page_json(&bucket, &reply)).into_response())
 }
 
 /// Parses the parameter `cursor`, which is empty for the first page.
-pub(super) fn cursor_of(text: &str) -> Result<Bytes, HttpError> {
+pub(super) fn parse_cursor(text: &str) -> Result<Bytes, HttpError> {
     let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad("that is not a cursor"))?;
     Ok(cursor.as_bytes().clone())
 }
@@ -256,7 +263,7 @@ pub(super) struct KeysPage<'a> {
     cursor: Option<String>,
 }
 
-fn page(bucket: &str, reply: &KeysReply) -> Value {
+fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
     let items = reply
         .items
         .iter()

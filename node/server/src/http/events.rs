@@ -41,7 +41,7 @@ pub(super) async fn authorize(
     headers: &HeaderMap,
 ) -> Result<Principal, HttpError> {
     let principal = web.principal(headers)?;
-    web.ask(quorate_wire::Request::Ring, &principal)
+    web.send_request(quorate_wire::Request::Ring, &principal)
         .await
         .map(|_| principal)
 }
@@ -53,7 +53,7 @@ fn may_see(host: &Host, principal: &Principal, event: &Value) -> bool {
         None if event["note"].is_string() => Right::READ_ALL,
         None => Right::PUBLIC,
     };
-    host.access().allows(principal, right)
+    host.access_table().allows(principal, right)
 }
 
 /// `/v1/events`: the latest events.
@@ -79,7 +79,7 @@ pub(super) async fn stream(
     let ended = web.register_user(&registration, &headers)?;
     let principal = authorize(&web, &headers).await?;
     let Some(permit) = web.streams.try_acquire(&principal.name) else {
-        web.host.metrics.refused(Limit::HttpEventStreams);
+        web.host.metrics.count_refused(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
     let after = headers.get("last-event-id");

@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    access::access_ended,
-    data::{PAGE_LIMIT, cursor_of},
+    access::access_ended_error,
+    data::{PAGE_LIMIT, parse_cursor},
     events::send,
     headers::{EVENT_STREAM, set},
-    query::parsed,
+    query::parse_optional,
     refusal::HttpError,
-    target::{KeyPath, query, timeout_ms, wait_of},
+    target::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
     unused,
     web::{HttpFrontend, HttpState},
 };
@@ -79,9 +79,9 @@ pub(super) async fn follow(
     Extension(registration): Extension<Arc<Registration>>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let given: FeedParameters = query(request.uri())?;
+    let given: FeedParameters = parse_query(request.uri())?;
     let mut headers = request.headers().clone();
-    let is_stream = is_stream(&request);
+    let is_stream = wants_event_stream(&request);
     let token = given
         .token
         .as_ref()
@@ -92,11 +92,11 @@ pub(super) async fn follow(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     let ended = web.register_user(&registration, &headers)?;
-    unused::refuse(
+    unused::refuse_inputs(
         "a page of a feed",
         &[("token", !is_stream && given.token.is_some())],
     )?;
-    let target = KeyPath::of(request.uri(), "/feed/")?;
+    let target = KeyPath::from_uri(request.uri(), "/feed/")?;
     if target.key.is_some() || !matches!(&given.from[..], "" | "now") {
         return Err(HttpError::bad(
             "a feed is of a whole bucket, from a cursor or with from=now: /feed/BUCKET",
@@ -105,13 +105,13 @@ pub(super) async fn follow(
     let last = headers
         .get("last-event-id")
         .and_then(|last| last.to_str().ok());
-    let wait_ms = u32::try_from(wait_of(&given.wait)?.as_millis())
+    let wait_ms = u32::try_from(parse_wait(&given.wait)?.as_millis())
         .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
     let mut request = FeedRequest {
         bucket: target.bucket,
         cursor: match last {
             Some(SNAPSHOT) => Bytes::new(),
-            last => cursor_of(last.unwrap_or(&given.cursor))?,
+            last => parse_cursor(last.unwrap_or(&given.cursor))?,
         },
         from_now: given.from == "now" && last != Some(SNAPSHOT),
         part: match given.part.as_deref() {
@@ -121,21 +121,21 @@ pub(super) async fn follow(
                     "`part` is empty: give one such as 1/4, or leave it out",
                 ));
             }
-            part => parsed("part", part.unwrap_or_default())?,
+            part => parse_optional("part", part.unwrap_or_default())?,
         },
         digests: Vec::new(),
-        limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
+        limit: parse_optional("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
         wait_ms: if is_stream { 0 } else { wait_ms },
-        timeout_ms: timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
+        timeout_ms: parse_timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
     let principal = web.principal(&headers)?;
     let permit = (is_stream || wait_ms > 0)
-        .then(|| web.waiting(&principal))
+        .then(|| web.acquire_waiter_permit(&principal))
         .transpose()?;
-    let first = page(&web, &headers, &request).await;
+    let first = read_page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
-        return Ok(web.json(
+        return Ok(web.json_response(
             &principal,
             &view::json(FeedView {
                 changes: page.changes.iter().map(ItemView::with_key).collect(),
@@ -149,7 +149,7 @@ pub(super) async fn follow(
     }
     // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
     let first = match first {
-        Err(error) if !error.is_resync() && !error.is_transient() => return Err(error),
+        Err(error) if !error.needs_feed_resync() && !error.is_transient() => return Err(error),
         first => first,
     };
     request.wait_ms = WAIT_MS_MAX;
@@ -167,7 +167,7 @@ pub(super) async fn follow(
             .run_until_cancelled(web.stop.run_until_cancelled(told))
             .await;
         if outcome.is_none() {
-            let text = format!("event: error\ndata: {}\n\n", access_ended().json());
+            let text = format!("event: error\ndata: {}\n\n", access_ended_error().json());
             send(&mut sender, text).await;
         }
         drop(permit);
@@ -181,7 +181,7 @@ pub(super) async fn follow(
 }
 
 /// Whether a request asks for a feed as server-sent events.
-pub(super) fn is_stream(request: &Request) -> bool {
+pub(super) fn wants_event_stream(request: &Request) -> bool {
     let wants_events = |accept: &HeaderValue| {
         accept
             .to_str()
@@ -211,14 +211,14 @@ pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
 }
 
 /// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
-async fn page(
+async fn read_page(
     web: &HttpFrontend,
     headers: &HeaderMap,
     request: &FeedRequest,
 ) -> Result<FeedReply, HttpError> {
     let request = quorate_wire::Request::Feed(request.clone());
     let principal = web.principal(headers)?;
-    let quorate_wire::Response::Changes(page) = web.ask(request, &principal).await? else {
+    let quorate_wire::Response::Changes(page) = web.send_request(request, &principal).await? else {
         return Err(HttpError::unexpected_answer());
     };
     web.principal(headers).map(|_| page)
@@ -255,7 +255,7 @@ async fn send_events(
                     request.digests.extend(&last_digests);
                 }
             }
-            Err(error) if error.is_resync() => {
+            Err(error) if error.needs_feed_resync() => {
                 write!(
                     text,
                     "event: resync\nid: {SNAPSHOT}\ndata: {}\n\n",
@@ -275,17 +275,17 @@ async fn send_events(
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(sender, web.host.buffers.hold(user, text.into())).await;
+                return send(sender, web.host.buffers.charge_answer(user, text.into())).await;
             }
         }
         send(
             sender,
             web.host
                 .buffers
-                .hold(user, std::mem::take(&mut text).into()),
+                .charge_answer(user, std::mem::take(&mut text).into()),
         )
         .await?;
-        next = page(web, headers, &request).await;
+        next = read_page(web, headers, &request).await;
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 }
 
 /// Returns the text of an entity tag. Proxies that compress answers mark tags as weak, and leave the text.
-pub(super) fn untagged(tag: &str) -> Option<&str> {
+pub(super) fn parse_etag(tag: &str) -> Option<&str> {
     let tag = tag.trim();
     tag.strip_prefix("W/")
         .unwrap_or(tag)
@@ -37,10 +37,10 @@ pub(super) fn untagged(tag: &str) -> Option<&str> {
 }
 
 /// Returns the entity tag in `If-None-Match` of a read.
-pub(super) fn known_tag(headers: &HeaderMap) -> Result<Option<&str>, HttpError> {
+pub(super) fn if_none_match_etag(headers: &HeaderMap) -> Result<Option<&str>, HttpError> {
     let tag = headers
         .get(header::IF_NONE_MATCH)
-        .map(|tag| tag.to_str().ok().and_then(untagged));
+        .map(|tag| tag.to_str().ok().and_then(parse_etag));
     let bad = || {
         HttpError::bad(
             "If-None-Match of a read takes one entity tag, in quotes, as a read has shown it",
@@ -57,7 +57,7 @@ pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
 }
 
 /// Sets the number of values in the answer, without tombstones.
-pub(super) fn set_siblings(headers: &mut HeaderMap, versions: &[Version]) {
+pub(super) fn set_sibling_count(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
     set(headers, SIBLINGS, &values.count().to_string());
 }

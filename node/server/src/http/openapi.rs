@@ -34,11 +34,11 @@ const EVENTS: &str = "text/event-stream";
 const KEY: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn document() -> impl IntoResponse {
-    static TEXT: LazyLock<String> = LazyLock::new(|| describe().to_string());
+    static TEXT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
     ([(header::CONTENT_TYPE, JSON)], TEXT.as_str())
 }
 
-fn describe() -> Value {
+fn build_document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
     });
@@ -46,10 +46,10 @@ fn describe() -> Value {
         paths: Map::new(),
         answers: settings.for_serialize().into_generator(),
     };
-    keys(&mut api);
-    pages(&mut api);
-    buckets(&mut api);
-    cluster(&mut api);
+    add_key_operations(&mut api);
+    add_paged_operations(&mut api);
+    add_bucket_operations(&mut api);
+    add_cluster_operations(&mut api);
     let mut schemas = api.answers.take_definitions(true);
     let text = json!({ "type": "string" });
     let error = json!({
@@ -60,7 +60,7 @@ fn describe() -> Value {
             "definite": { "type": "boolean" },
         },
     });
-    schemas.insert("Error".to_owned(), object("error", &error));
+    schemas.insert("Error".to_owned(), object_schema("error", &error));
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -79,29 +79,29 @@ fn describe() -> Value {
     })
 }
 
-fn keys(api: &mut Api) {
+fn add_key_operations(api: &mut Api) {
     let read = api.answers.subschema_for::<ReadView<'_>>();
-    let error = error();
+    let error = error_schema();
     api.add("get", KEY, "get", "Reads a key")
-        .query::<GetQuery>()
+        .query_params::<GetQuery>()
         .header("If-None-Match", "The `ETag` of an earlier answer")
         .header(
             "X-Quorate-Context",
             "A context that the answer must be at least as new as",
         )
         .header("X-Quorate-Expect", "`one` to get 412 instead of siblings")
-        .answer(
+        .response(
             200,
             "The value; as JSON if `Accept` prefers that",
             "*/*",
             json!({}),
         )
-        .with_context()
+        .with_context_headers()
         .json::<ReadView<'_>>(300, "The key has siblings")
-        .answer(300, "The key has siblings", "multipart/mixed", json!({}))
-        .with_context()
-        .empty(304, "Nothing has changed")
-        .answer(
+        .response(300, "The key has siblings", "multipart/mixed", json!({}))
+        .with_context_headers()
+        .empty_response(304, "Nothing has changed")
+        .response(
             404,
             "The key or the bucket does not exist",
             JSON,
@@ -115,8 +115,8 @@ fn keys(api: &mut Api) {
     ] {
         let write = api
             .add(method, KEY, id, summary)
-            .query::<WriteQuery>()
-            .without(unused)
+            .query_params::<WriteQuery>()
+            .without_params(unused)
             .header(
                 "X-Quorate-Context",
                 "The write replaces the values that this context has seen",
@@ -131,7 +131,7 @@ fn keys(api: &mut Api) {
                 "A UUID of version 7. The same id twice is applied once",
             )
             .json::<WriteView<'_>>(200, "The write is on disk")
-            .with_context()
+            .with_context_headers()
             .errors(&[408, 409, 412, 413]);
         if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
@@ -143,7 +143,7 @@ fn keys(api: &mut Api) {
         "description": "The JSON of the single request, and its status",
         "type": "object", "required": ["status"], "properties": { "status": { "type": "integer" } },
     });
-    let results = object("results", &json!({ "type": "array", "items": result }));
+    let results = object_schema("results", &json!({ "type": "array", "items": result }));
     api.add(
         "post",
         "/kv/_batch",
@@ -151,7 +151,7 @@ fn keys(api: &mut Api) {
         "Runs up to 1,000 independent reads and writes",
     )
     .body::<BatchBody>()
-    .answer(
+    .response(
         200,
         "The results, in the order of the operations",
         JSON,
@@ -159,9 +159,9 @@ fn keys(api: &mut Api) {
     );
 }
 
-fn pages(api: &mut Api) {
+fn add_paged_operations(api: &mut Api) {
     api.add("get", "/kv/{bucket}", "keys", "Lists keys")
-        .query::<KeysQuery>()
+        .query_params::<KeysQuery>()
         .json::<KeysPage<'_>>(200, "A page");
     api.add(
         "get",
@@ -169,18 +169,18 @@ fn pages(api: &mut Api) {
         "items",
         "Reads a range of a collection",
     )
-    .query::<Parameters>()
+    .query_params::<Parameters>()
     .header("If-None-Match", "The `ETag` of an earlier answer")
     .json::<PageView<'_>>(200, "A page")
-    .empty(304, "Nothing has changed");
+    .empty_response(304, "Nothing has changed");
     api.add(
         "get",
         "/index/{bucket}/{index}",
         "find",
         "Finds keys in an index",
     )
-    .query::<Parameters>()
-    .without(&["wait"])
+    .query_params::<Parameters>()
+    .without_params(&["wait"])
     .json::<PageView<'_>>(200, "A page");
     api.add(
         "get",
@@ -188,9 +188,9 @@ fn pages(api: &mut Api) {
         "feed",
         "Follows the changes of a bucket",
     )
-    .query::<FeedParameters>()
+    .query_params::<FeedParameters>()
     .json::<FeedView<'_>>(200, "A page")
-    .answer(
+    .response(
         200,
         "A page, or a stream if `Accept` asks for one",
         EVENTS,
@@ -199,7 +199,7 @@ fn pages(api: &mut Api) {
     .errors(&[410]);
 }
 
-fn buckets(api: &mut Api) {
+fn add_bucket_operations(api: &mut Api) {
     const BUCKET: &str = "/v1/buckets/{bucket}";
     const INDEX: &str = "/v1/buckets/{bucket}/indexes/{index}";
     api.add("get", "/v1/buckets", "buckets", "Lists the buckets")
@@ -229,7 +229,7 @@ fn buckets(api: &mut Api) {
         "drop_bucket",
         "Drops a bucket and all its keys (role `admin`)",
     )
-    .empty(204, "The bucket is gone")
+    .empty_response(204, "The bucket is gone")
     .errors(&[409]);
     api.add("put", INDEX, "put_index", "Creates an index (role `admin`)")
         .body::<IndexBody>()
@@ -242,11 +242,11 @@ fn buckets(api: &mut Api) {
         "drop_index",
         "Drops an index (role `admin`)",
     )
-    .empty(204, "The index is gone")
+    .empty_response(204, "The index is gone")
     .errors(&[409]);
 }
 
-fn cluster(api: &mut Api) {
+fn add_cluster_operations(api: &mut Api) {
     api.add("get", "/v1/status", "status", "Shows the nodes")
         .json::<StatusBody<'_>>(200, "As `quorate cluster status`");
     api.add(
@@ -288,16 +288,16 @@ fn cluster(api: &mut Api) {
         "explain",
         "Shows what each replica of a key holds",
     )
-    .query::<ExplainQuery>()
+    .query_params::<ExplainQuery>()
     .json::<ExplainView<'_>>(200, "As `quorate explain`");
-    let events = object(
+    let events = object_schema(
         "events",
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
     api.add("get", "/v1/events", "events", "Lists the latest events")
-        .answer(200, "The oldest comes first", JSON, events);
+        .response(200, "The oldest comes first", JSON, events);
     api.add("get", "/events", "event_stream", "Streams the events")
-        .answer(200, "Server-sent events", EVENTS, json!({}));
+        .response(200, "Server-sent events", EVENTS, json!({}));
     for (path, id, summary, kind) in [
         ("/health/live", "live", "The process runs", TEXT),
         (
@@ -323,9 +323,9 @@ fn cluster(api: &mut Api) {
         let open = api.add("get", path, id, summary);
         open.json["security"] = json!([]);
         open.json["responses"] = json!({});
-        let open = open.answer(200, summary, kind, json!({})).errors(&[400]);
+        let open = open.response(200, summary, kind, json!({})).errors(&[400]);
         if matches!(id, "ready" | "quorum") {
-            open.answer(503, "It does not", TEXT, json!({}));
+            open.response(503, "It does not", TEXT, json!({}));
         }
     }
 }
@@ -365,15 +365,15 @@ impl Api {
 }
 
 impl Operation<'_> {
-    fn parameter(&mut self, parameter: Value) {
+    fn add_parameter(&mut self, parameter: Value) {
         if let Some(all) = self.json["parameters"].as_array_mut() {
             all.push(parameter);
         }
     }
 
     /// Adds each field of `T` as a query parameter.
-    fn query<T: JsonSchema>(mut self) -> Self {
-        for (name, schema) in inlined::<T>()["properties"]
+    fn query_params<T: JsonSchema>(mut self) -> Self {
+        for (name, schema) in inline_schema::<T>()["properties"]
             .as_object()
             .into_iter()
             .flatten()
@@ -389,14 +389,14 @@ impl Operation<'_> {
             if let Some(words) = schema.get_mut("enum").and_then(Value::as_array_mut) {
                 words.retain(|word| !word.is_null());
             }
-            self.parameter(json!({ "name": name, "in": "query", "schema": schema }));
+            self.add_parameter(json!({ "name": name, "in": "query", "schema": schema }));
         }
         // The paths of this document hold the key already.
-        self.without(&["key"])
+        self.without_params(&["key"])
     }
 
     /// Removes the query parameters that this operation refuses.
-    fn without(self, names: &[&str]) -> Self {
+    fn without_params(self, names: &[&str]) -> Self {
         if let Some(all) = self.json["parameters"].as_array_mut() {
             all.retain(|parameter| {
                 parameter["in"] != "query" || names.iter().all(|name| parameter["name"] != *name)
@@ -407,35 +407,36 @@ impl Operation<'_> {
 
     fn header(mut self, name: &str, about: &str) -> Self {
         let schema = json!({ "type": "string" });
-        self.parameter(
+        self.add_parameter(
             json!({ "name": name, "in": "header", "description": about, "schema": schema }),
         );
         self
     }
 
     fn body<T: JsonSchema>(self) -> Self {
-        self.json["requestBody"] = json!({ "content": { JSON: { "schema": inlined::<T>() } } });
+        self.json["requestBody"] =
+            json!({ "content": { JSON: { "schema": inline_schema::<T>() } } });
         self.errors(&[408, 413])
     }
 
-    fn empty(mut self, status: u16, about: &str) -> Self {
+    fn empty_response(mut self, status: u16, about: &str) -> Self {
         self.json["responses"][status.to_string()]["description"] = about.into();
         self.last = status;
         self
     }
 
-    fn answer(self, status: u16, about: &str, kind: &str, schema: Value) -> Self {
+    fn response(self, status: u16, about: &str, kind: &str, schema: Value) -> Self {
         self.json["responses"][status.to_string()]["content"][kind]["schema"] = schema;
-        self.empty(status, about)
+        self.empty_response(status, about)
     }
 
     fn json<T: JsonSchema>(self, status: u16, about: &str) -> Self {
         let schema = self.answers.subschema_for::<T>();
-        self.answer(status, about, JSON, schema.into())
+        self.response(status, about, JSON, schema.into())
     }
 
     /// Adds the headers of a key's state to the last answer.
-    fn with_context(self) -> Self {
+    fn with_context_headers(self) -> Self {
         let header = |about, kind| json!({ "description": about, "schema": { "type": kind } });
         self.json["responses"][self.last.to_string()]["headers"] = json!({
             "X-Quorate-Context": header("Send it with the next write of this key", "string"),
@@ -461,13 +462,13 @@ impl Operation<'_> {
                 421 => "The node is not in the site that `X-Quorate-Site` names",
                 _ => "Too few replicas answered, or the node is overloaded",
             };
-            operation.answer(status, about, JSON, error())
+            operation.response(status, about, JSON, error_schema())
         })
     }
 }
 
 /// Returns the schema of what a handler reads, without references.
-fn inlined<T: JsonSchema>() -> Value {
+fn inline_schema<T: JsonSchema>() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.inline_subschemas = true;
         settings.meta_schema = None;
@@ -475,11 +476,11 @@ fn inlined<T: JsonSchema>() -> Value {
     settings.into_generator().into_root_schema_for::<T>().into()
 }
 
-fn object(field: &str, schema: &Value) -> Value {
+fn object_schema(field: &str, schema: &Value) -> Value {
     json!({ "type": "object", "required": [field], "properties": { field: schema } })
 }
 
-fn error() -> Value {
+fn error_schema() -> Value {
     json!({ "$ref": "#/components/schemas/Error" })
 }
 
@@ -489,7 +490,7 @@ mod tests {
 
     #[test]
     fn every_route_is_described() {
-        let document = describe();
+        let document = build_document();
         let source = include_str!("../http.rs");
         let paths = document["paths"].as_object().unwrap();
         let routes = source.split(".route(").skip(1);

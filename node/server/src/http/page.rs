@@ -53,11 +53,11 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Rou
     FILES
         .into_iter()
         .fold(router, |router, (path, kind, text)| {
-            router.route(path, get(move || async move { file(kind, text) }))
+            router.route(path, get(move || async move { file_response(kind, text) }))
         })
 }
 
-fn file(kind: &'static str, text: &'static str) -> Response {
+fn file_response(kind: &'static str, text: &'static str) -> Response {
     ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
 

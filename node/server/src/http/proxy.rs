@@ -25,7 +25,7 @@ pub(super) fn wait_max(request: &Request) -> Duration {
 }
 
 /// If the answer is a stream, tells proxies to pass on each event at once, without buffering or compression.
-pub(super) fn unbuffer(headers: &mut HeaderMap) {
+pub(super) fn disable_buffering(headers: &mut HeaderMap) {
     if headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == EVENT_STREAM)

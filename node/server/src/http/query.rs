@@ -14,18 +14,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
-    data::{PAGE_LIMIT, cursor_of},
-    headers::{known_tag, set},
+    data::{PAGE_LIMIT, parse_cursor},
+    headers::{if_none_match_etag, set},
     proxy,
     refusal::HttpError,
-    target::{KeyPath, parameter, query, timeout_ms, wait_of},
+    target::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
     unused,
     web::{HttpFrontend, HttpState},
 };
 use crate::view::{self, data::ItemView};
 
-/// The parameters of a query. An empty one counts as missing. The bounds need not be UTF-8, so [`range`]
-/// parses them.
+/// The parameters of a query. An empty one counts as missing. The bounds need not be UTF-8, so
+/// [`parse_range`] parses them.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Parameters {
@@ -78,66 +78,69 @@ pub(super) struct PageView<'a> {
 }
 
 pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    let target = KeyPath::of(request.uri(), "/items/")?;
+    let target = KeyPath::from_uri(request.uri(), "/items/")?;
     let key = target
         .key
         .ok_or_else(|| HttpError::bad("this needs a key: /items/BUCKET?key=KEY"))?;
-    page(&web, target.bucket, Source::Items(key), request).await
+    answer_query(&web, target.bucket, Source::Items(key), request).await
 }
 
 pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    unused::refuse(
+    unused::refuse_inputs(
         "an index",
-        &[("key", parameter(request.uri(), "key")?.is_some())],
+        &[("key", param_bytes(request.uri(), "key")?.is_some())],
     )?;
-    let target = KeyPath::of(request.uri(), "/index/")?;
+    let target = KeyPath::from_uri(request.uri(), "/index/")?;
     let name = target
         .key
         .ok_or_else(|| HttpError::bad("this needs an index: /index/BUCKET/NAME"))?;
     let name = String::from_utf8_lossy(&name).into_owned();
-    page(&web, target.bucket, Source::Index(name), request).await
+    answer_query(&web, target.bucket, Source::Index(name), request).await
 }
 
-async fn page(
+async fn answer_query(
     web: &HttpFrontend,
     bucket: String,
     source: Source,
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let given: Parameters = query(request.uri())?;
+    let given: Parameters = parse_query(request.uri())?;
     let query = QueryRequest {
         bucket,
         source: source.clone(),
-        range: range(
+        range: parse_range(
             request.uri(),
-            parsed("skipped", &given.skipped)?.unwrap_or(false),
+            parse_optional("skipped", &given.skipped)?.unwrap_or(false),
         )?,
-        reverse: parsed("reverse", &given.reverse)?.unwrap_or(false),
-        cursor: cursor_of(&given.cursor)?,
-        limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
-        r: parsed("r", &given.r)?,
-        timeout_ms: timeout_ms(given.timeout.as_deref())?,
+        reverse: parse_optional("reverse", &given.reverse)?.unwrap_or(false),
+        cursor: parse_cursor(&given.cursor)?,
+        limit: parse_optional("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
+        r: parse_optional("r", &given.r)?,
+        timeout_ms: parse_timeout_ms(given.timeout.as_deref())?,
     };
     let headers = request.headers();
     let is_of_items = matches!(source, Source::Items(_));
-    unused::refuse(
+    unused::refuse_inputs(
         "an index",
         &[("wait", !is_of_items && !given.wait.is_empty())],
     )?;
     let wait_max = proxy::wait_max(&request);
-    let answer = match (known_tag(headers)?.filter(|_| is_of_items), &given.wait[..]) {
+    let answer = match (
+        if_none_match_etag(headers)?.filter(|_| is_of_items),
+        &given.wait[..],
+    ) {
         (None, "") => {
-            web.ask(quorate_wire::Request::Query(query), &principal)
+            web.send_request(quorate_wire::Request::Query(query), &principal)
                 .await?
         }
         (tag, wait) => {
-            let unless = parsed("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
+            let unless = parse_optional("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
             let timeout_ms = query.timeout_ms;
-            web.wait_for(
+            web.long_poll(
                 || web.principal(headers),
                 Watched::Items { query, unless },
-                wait_of(wait)?.min(wait_max),
+                parse_wait(wait)?.min(wait_max),
                 timeout_ms,
             )
             .await?
@@ -146,7 +149,7 @@ async fn page(
     let quorate_wire::Response::Found(reply) = answer else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
-    let mut response = web.json(
+    let mut response = web.json_response(
         &principal,
         &view::json(PageView {
             items: reply
@@ -171,15 +174,15 @@ async fn page(
     Ok(response)
 }
 
-fn range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
-    let prefix = parameter(uri, "prefix")?;
-    let from = parameter(uri, "from")?;
-    let to = parameter(uri, "to")?;
+fn parse_range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
+    let prefix = param_bytes(uri, "prefix")?;
+    let from = param_bytes(uri, "from")?;
+    let to = param_bytes(uri, "to")?;
     let given = |bound: &Bytes| !bound.is_empty();
     // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
     let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);
     Ok(Range {
-        eq: parameter(uri, "eq")?.filter(|eq| is_alone || given(eq)),
+        eq: param_bytes(uri, "eq")?.filter(|eq| is_alone || given(eq)),
         prefix: prefix.filter(given),
         from: from.filter(given),
         to: to.filter(given),
@@ -187,7 +190,7 @@ fn range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
     })
 }
 
-pub(super) fn parsed<T: FromStr<Err: std::fmt::Display>>(
+pub(super) fn parse_optional<T: FromStr<Err: std::fmt::Display>>(
     name: &str,
     text: &str,
 ) -> Result<Option<T>, HttpError> {

@@ -56,7 +56,7 @@ impl HttpError {
     }
 
     /// Returns an error with which the node has answered.
-    pub(super) fn of_node(error: ErrorBody) -> Self {
+    pub(super) fn from_node_error(error: ErrorBody) -> Self {
         Self {
             is_from_node: true,
             ..Self::from(error)
@@ -80,7 +80,7 @@ impl HttpError {
     }
 
     /// True if the consumer of a feed must begin again.
-    pub(super) fn is_resync(&self) -> bool {
+    pub(super) fn needs_feed_resync(&self) -> bool {
         self.status == StatusCode::GONE
     }
 
@@ -97,7 +97,7 @@ impl HttpError {
         self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 
-    pub(super) fn with(mut self, name: HeaderName, value: &str) -> Self {
+    pub(super) fn with_header(mut self, name: HeaderName, value: &str) -> Self {
         if let Ok(value) = HeaderValue::from_str(value) {
             self.headers.push((name, value));
         }
@@ -105,7 +105,7 @@ impl HttpError {
     }
 
     /// Turns a 409 conflict into 412, the status that HTTP defines for a failed condition in the headers.
-    pub(super) fn conditional(mut self) -> Self {
+    pub(super) fn conflict_to_412(mut self) -> Self {
         if self.status == StatusCode::CONFLICT && self.json["error"]["code"] == "conflict" {
             self.status = StatusCode::PRECONDITION_FAILED;
         }
@@ -126,7 +126,7 @@ pub(super) fn invalid(why: impl Display) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, format!("{why}"))
 }
 
-pub(super) const fn status(code: ErrorCode) -> StatusCode {
+pub(super) const fn http_status(code: ErrorCode) -> StatusCode {
     match code {
         ErrorCode::InvalidArgument | ErrorCode::BadContext => StatusCode::BAD_REQUEST,
         ErrorCode::UnknownBucket | ErrorCode::UnknownIndex | ErrorCode::NotFound => {
@@ -149,7 +149,7 @@ pub(super) const fn status(code: ErrorCode) -> StatusCode {
 
 impl From<ErrorBody> for HttpError {
     fn from(error: ErrorBody) -> Self {
-        let status = status(error.code);
+        let status = http_status(error.code);
         let refusal = Self {
             status,
             json: error_json(&error),
@@ -158,7 +158,7 @@ impl From<ErrorBody> for HttpError {
             headers: Vec::new(),
         };
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            refusal.with(header::RETRY_AFTER, "1")
+            refusal.with_header(header::RETRY_AFTER, "1")
         } else {
             refusal
         }

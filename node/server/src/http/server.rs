@@ -96,7 +96,7 @@ pub(super) async fn serve(
 
 /// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
 /// buffer of 8 KiB, for as long as the request waits.
-fn detach(request: &mut Request<Incoming>) {
+fn copy_request_head(request: &mut Request<Incoming>) {
     if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
         *request.uri_mut() = copy;
     }
@@ -115,22 +115,22 @@ impl HttpServer {
         self.web
             .tasks
             .clone()
-            .spawn(audit::from_address(address, async move {
+            .spawn(audit::with_remote_address(address, async move {
                 // Biased: an aborted connection still sends its refusal, if that needs no waiting.
                 tokio::select! {
                     biased;
-                    () = self.serve_one(stream, &registration) => {}
+                    () = self.negotiate_and_serve(stream, &registration) => {}
                     () = registration.aborted.cancelled() => {}
                 }
             }));
     }
 
-    async fn serve_one(&self, stream: TcpStream, registration: &Arc<Registration>) {
+    async fn negotiate_and_serve(&self, stream: TcpStream, registration: &Arc<Registration>) {
         // Each stage is boxed, so that a connection holds the memory of only one.
         let greeted = Box::pin(self.negotiate_tls(stream, registration)).await;
         match greeted {
             Ok(Either::Left(plain)) => {
-                let transport = self.web.settings.plaintext.transport(&plain);
+                let transport = self.web.settings.plaintext.classify_connection(&plain);
                 Box::pin(self.serve_connection(plain, transport, registration)).await;
             }
             Ok(Either::Right(tls)) => {
@@ -141,7 +141,7 @@ impl HttpServer {
     }
 
     /// Waits until a connection is to close, and returns the reason.
-    async fn closing(&self, registration: &Registration) -> Limit {
+    async fn wait_for_close_reason(&self, registration: &Registration) -> Limit {
         // Biased: a stop is the better reason. All branches are cancel-safe.
         tokio::select! {
             biased;
@@ -157,7 +157,7 @@ impl HttpServer {
         registration: &Registration,
     ) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
         let closed_after = |grace: Duration| async move {
-            self.closing(registration).await;
+            self.wait_for_close_reason(registration).await;
             registration.aborted.run_until_cancelled(sleep(grace)).await;
         };
         let mut first = [0];
@@ -174,7 +174,7 @@ impl HttpServer {
             return Ok(Either::Left(stream));
         }
         let tls: TlsAcceptor = self.tls.borrow().http.clone();
-        self.pace(registration).await;
+        self.throttle_request(registration).await;
         let handshake = Box::pin(tls.accept(stream));
         tokio::select! {
             biased;
@@ -184,7 +184,7 @@ impl HttpServer {
     }
 
     /// Waits, behind its user's other requests, while [`STARTING_MAX`] others have just started.
-    async fn pace(&self, registration: &Registration) {
+    async fn throttle_request(&self, registration: &Registration) {
         let user = registration.user_name();
         let permit = if user.is_empty() {
             Box::pin(registration.pause_login_timer(self.starting.acquire(&user))).await
@@ -205,24 +205,26 @@ impl HttpServer {
         registration: &Arc<Registration>,
     ) {
         let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, registration.clone());
-        let refusal = self.answer(&mut stream, transport, registration).await;
+        let refusal = self
+            .serve_requests(&mut stream, transport, registration)
+            .await;
         close(&mut stream, refusal, registration, &self.web).await;
     }
 
     /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
-    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: &mut S,
         transport: Transport,
         registration: &Arc<Registration>,
     ) -> Option<Limit> {
         let service = service_fn(|mut request: Request<Incoming>| {
-            let busy = registration.busy();
-            detach(&mut request);
+            let busy = registration.mark_busy();
+            copy_request_head(&mut request);
             request.extensions_mut().insert(registration.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
-                self.pace(registration).await;
+                self.throttle_request(registration).await;
                 let response = self.router.call(request).await?;
                 // The body owns the guard, so a stream is busy until its end.
                 let keep_busy = move |error: axum::Error| {
@@ -247,7 +249,7 @@ impl HttpServer {
         let ended = tokio::select! {
             biased;
             ended = connection.as_mut() => ended,
-            reason = self.closing(registration) => {
+            reason = self.wait_for_close_reason(registration) => {
                 // Without a user, a request in progress has had no effect.
                 let is_harmless = registration.aborted.is_cancelled() && !registration.is_authenticated();
                 if is_harmless || !registration.is_busy() {

@@ -14,12 +14,12 @@ use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response};
 use tokio::time::Instant;
 
 use super::{
-    buckets::{Names, names},
+    buckets::{Names, path_params},
     refusal::HttpError,
     web::{HttpFrontend, HttpState},
 };
 use crate::{
-    memory::estimates::read_bytes,
+    memory::estimates::response_bytes,
     view::size::{BucketSample, SizeView},
 };
 
@@ -40,13 +40,13 @@ pub(super) async fn measure(
     headers: HeaderMap,
 ) -> Result<Json<SizeView>, HttpError> {
     let principal = web.principal(&headers)?;
-    let bucket = names(name)?;
+    let bucket = path_params(name)?;
     let reader = BucketReader {
         web: &web,
         principal: &principal,
         bucket: &bucket,
     };
-    let (listed, is_complete) = reader.list().await?;
+    let (listed, is_complete) = reader.list_first_items().await?;
     let seed = web.host.config().ring.seed();
     let last = listed
         .last()
@@ -54,7 +54,7 @@ pub(super) async fn measure(
     Ok(Json(SizeView::new(&BucketSample {
         listed: &listed,
         reached: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
-        sizes: &reader.sizes(&listed).await?,
+        sizes: &reader.sample_sizes(&listed).await?,
     })))
 }
 
@@ -66,7 +66,7 @@ struct BucketReader<'a> {
 
 impl BucketReader<'_> {
     /// Returns the first items of the bucket, and whether they are all.
-    async fn list(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
+    async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
         let mut listed = Vec::new();
         let mut cursor = Bytes::new();
         let began = Instant::now();
@@ -79,7 +79,7 @@ impl BucketReader<'_> {
                 r: None,
                 timeout_ms: TIMEOUT_MS,
             });
-            let Response::Keys(page) = self.ask(request).await? else {
+            let Response::Keys(page) = self.send_request(request).await? else {
                 return Err(HttpError::unexpected_answer());
             };
             listed.extend(page.items);
@@ -92,9 +92,9 @@ impl BucketReader<'_> {
     }
 
     /// Returns the sizes of some items, which are spread evenly over `listed`.
-    async fn sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
+    async fn sample_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
         let count = listed.len().min(READS_MAX);
-        let reads = (0..count).map(|at| self.size(&listed[at * listed.len() / count]));
+        let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
         let mut reads = stream::iter(reads).buffered(READS_AT_ONCE);
         let mut sizes = Vec::new();
         while sizes.iter().sum::<usize>() < READ_BYTES_MAX
@@ -105,7 +105,7 @@ impl BucketReader<'_> {
         Ok(sizes)
     }
 
-    async fn size(&self, item: &KeyItem) -> Result<usize, HttpError> {
+    async fn read_item_size(&self, item: &KeyItem) -> Result<usize, HttpError> {
         let request = Request::Get(GetRequest {
             bucket: self.bucket.to_owned(),
             key: item.key.clone(),
@@ -113,16 +113,16 @@ impl BucketReader<'_> {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        Ok(item.key.len() + item.sort.len() + read_bytes(&self.ask(request).await?))
+        Ok(item.key.len() + item.sort.len() + response_bytes(&self.send_request(request).await?))
     }
 
-    async fn ask(&self, request: Request) -> Result<Response, HttpError> {
+    async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
         let host = &self.web.host;
-        let expected = host.buffers.sizes.expect(&request);
-        let ask = || host.ask_as_operator(request, self.principal);
+        let expected = host.buffers.sizes.estimate(&request);
+        let ask = || host.submit_as_operator(request, self.principal);
         let answer = host
             .buffers
-            .get(&self.principal.name, expected, &host.metrics, ask)
+            .read_with_reservation(&self.principal.name, expected, &host.metrics, ask)
             .await;
         let response = answer.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {

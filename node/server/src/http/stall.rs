@@ -39,7 +39,7 @@ impl<S> WriteTimeout<S> {
         }
     }
 
-    fn check<T>(
+    fn enforce_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         poll: Poll<io::Result<T>>,
@@ -50,7 +50,7 @@ impl<S> WriteTimeout<S> {
         }
         if self.waiting.is_none() {
             let ended = Box::pin(self.registration.access_ended().cancelled_owned());
-            self.waiting = Some((self.registration.busy(), ended));
+            self.waiting = Some((self.registration.mark_busy(), ended));
             self.alarm.as_mut().reset(Instant::now() + self.max_wait);
         }
         if let Some((_, ended)) = &mut self.waiting
@@ -82,7 +82,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.check(context, poll)
+        self.enforce_timeout(context, poll)
     }
 
     fn poll_write_vectored(
@@ -91,12 +91,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.check(context, poll)
+        self.enforce_timeout(context, poll)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.stream).poll_flush(context);
-        self.check(context, poll)
+        self.enforce_timeout(context, poll)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

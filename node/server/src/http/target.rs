@@ -29,16 +29,18 @@ pub(super) struct KeyPath {
 
 impl KeyPath {
     /// Parses the part of a path after `prefix`.
-    pub(super) fn of(uri: &Uri, prefix: &str) -> Result<Self, HttpError> {
+    pub(super) fn from_uri(uri: &Uri, prefix: &str) -> Result<Self, HttpError> {
         let path = uri.path().strip_prefix(prefix).unwrap_or_default();
         let (bucket, key) = match path.split_once('/') {
             Some((bucket, key)) => (bucket, Some(key)),
             None => (path, None),
         };
         let broken = || HttpError::bad(BROKEN);
-        let bucket = String::from_utf8(decode(bucket).ok_or_else(broken)?);
-        let key = key.map(|key| decode(key).ok_or_else(broken)).transpose()?;
-        let key = match (key, parameter(uri, "key")?) {
+        let bucket = String::from_utf8(percent_decode(bucket).ok_or_else(broken)?);
+        let key = key
+            .map(|key| percent_decode(key).ok_or_else(broken))
+            .transpose()?;
+        let key = match (key, param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
                 let message = "give the key in the path or as `key`, not both; nothing was applied";
                 return Err(HttpError::bad(message));
@@ -51,12 +53,12 @@ impl KeyPath {
         Ok(Self {
             bucket: bucket.map_err(|_| HttpError::bad("a bucket's name is text"))?,
             key,
-            sort: bytes_of(uri, "sort")?,
+            sort: param_bytes_or_empty(uri, "sort")?,
         })
     }
 
     /// Returns the key and the sort key, or an error if the path names only a bucket.
-    pub(super) fn name(&self) -> Result<Name, HttpError> {
+    pub(super) fn key_name(&self) -> Result<Name, HttpError> {
         let name = self
             .key
             .clone()
@@ -66,7 +68,7 @@ impl KeyPath {
 }
 
 /// Decodes percent-encoding. A `+` remains a plus.
-fn decode(text: &str) -> Option<Vec<u8>> {
+fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {
@@ -83,7 +85,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Parses the query parameters. An unknown or repeated parameter is an error.
-pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
+pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
@@ -95,38 +97,39 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
 }
 
 /// Parses the parameter `wait`, which is zero if it is empty.
-pub(super) fn wait_of(text: &str) -> Result<Duration, HttpError> {
+pub(super) fn parse_wait(text: &str) -> Result<Duration, HttpError> {
     let wait = (!text.is_empty()).then(|| parse_duration(text)).transpose();
     Ok(wait.map_err(HttpError::bad)?.unwrap_or_default())
 }
 
 /// Parses the parameter `sites`.
-pub(super) fn sites_of(text: Option<&str>) -> Result<Option<Sites>, HttpError> {
+pub(super) fn parse_sites(text: Option<&str>) -> Result<Option<Sites>, HttpError> {
     let sites = text.map(str::parse::<Sites>).transpose();
     sites.map_err(|error| HttpError::bad(error.to_string()))
 }
 
 /// Parses a timeout into milliseconds.
-pub(super) fn timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
+pub(super) fn parse_timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
     let timeout = text.map_or(Ok(TIMEOUT), parse_timeout);
     let timeout = timeout.map_err(HttpError::bad)?;
     u32::try_from(timeout.as_millis()).map_err(|_| HttpError::bad("that timeout is too long"))
 }
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
-pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
-    Ok(parameter(uri, name)?.unwrap_or_default())
+pub(super) fn param_bytes_or_empty(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
+    Ok(param_bytes(uri, name)?.unwrap_or_default())
 }
 
-/// As [`bytes_of`], but `None` if the parameter is missing.
-pub(super) fn parameter(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
+/// As [`param_bytes_or_empty`], but `None` if the parameter is missing.
+pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
     let value = pairs.find_map(|pair| {
         // Every spelling that `query` accepts must be found here, or the parameter would be ignored.
         let (given, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decode(given)? == name.as_bytes()).then_some(value)
+        (percent_decode(given)? == name.as_bytes()).then_some(value)
     });
-    let bytes = |text: &str| decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad(BROKEN));
+    let bytes =
+        |text: &str| percent_decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad(BROKEN));
     Ok(value.map(bytes).transpose()?.map(Bytes::from))
 }
 
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     fn of(path: &str) -> Result<KeyPath, HttpError> {
-        KeyPath::of(&path.parse().unwrap(), "/kv/")
+        KeyPath::from_uri(&path.parse().unwrap(), "/kv/")
     }
 
     #[test]
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_prefix_is_any_bytes() {
-        let prefix = |uri: &str| bytes_of(&uri.parse().unwrap(), "prefix").ok();
+        let prefix = |uri: &str| param_bytes_or_empty(&uri.parse().unwrap(), "prefix").ok();
         let some = |bytes: &'static [u8]| Some(Bytes::from_static(bytes));
         assert_eq!(prefix("/kv/b?limit=1&prefix=%ff+%2B%26"), some(b"\xff +&"));
         assert_eq!(prefix("/kv/b?prefixes=1"), some(b""));

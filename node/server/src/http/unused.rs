@@ -11,13 +11,13 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{refusal::HttpError, target::query};
+use super::{refusal::HttpError, target::parse_query};
 
 /// How long a chunked body may take to turn out empty. It is short, because no token has been checked yet.
 const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Refuses the first input that is marked as unused. `operation` begins the message.
-pub(super) fn refuse(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
+pub(super) fn refuse_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
     };
@@ -31,7 +31,7 @@ pub(super) async fn parameters(request: Request) -> Result<Request, HttpError> {
     #[serde(deny_unknown_fields)]
     struct NoParameters {}
 
-    query::<NoParameters>(request.uri())?;
+    parse_query::<NoParameters>(request.uri())?;
     Ok(request)
 }
 
@@ -41,15 +41,15 @@ pub(super) async fn body(request: Request) -> Result<Request, HttpError> {
         *request.method(),
         Method::GET | Method::HEAD | Method::DELETE
     ) {
-        return any_body(request).await;
+        return refuse_any_body(request).await;
     }
     Ok(request)
 }
 
 /// Refuses the body of a read or delete, whatever its method.
-pub(super) async fn any_body(mut request: Request) -> Result<Request, HttpError> {
+pub(super) async fn refuse_any_body(mut request: Request) -> Result<Request, HttpError> {
     let body: Body = std::mem::take(request.body_mut());
     let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
-    refuse("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+    refuse_inputs("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
     Ok(request)
 }

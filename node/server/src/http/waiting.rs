@@ -16,7 +16,7 @@ const LARGE_ANSWER_BYTES: usize = 1 << 20;
 impl HttpFrontend {
     /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
     /// again before the answer.
-    pub(super) async fn wait_for(
+    pub(super) async fn long_poll(
         &self,
         principal: impl Fn() -> Result<Principal, HttpError>,
         watched: Watched,
@@ -24,7 +24,9 @@ impl HttpFrontend {
         timeout_ms: u32,
     ) -> Result<Response, HttpError> {
         let from = principal()?;
-        let _permit = (!wait.is_zero()).then(|| self.waiting(&from)).transpose()?;
+        let _permit = (!wait.is_zero())
+            .then(|| self.acquire_waiter_permit(&from))
+            .transpose()?;
         let answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
         principal().and(answer)
     }
@@ -54,7 +56,7 @@ impl HttpFrontend {
                 wait_ms,
                 timeout_ms: timeout_ms.saturating_add(wait_ms),
             }));
-            let answer = self.ask(request, from).await;
+            let answer = self.send_request(request, from).await;
             memory = None;
             match answer {
                 _ if left().is_zero() => return answer,

@@ -61,9 +61,9 @@ impl HttpFrontend {
         stop: CancellationToken,
     ) -> Self {
         Self {
-            waiting: Permits::new(host.connections.limits.http_waiters()),
-            in_flight: Permits::new(host.buffers.budget.limits().requests_max / REQUEST_PARTS),
-            large_answers: host.buffers.answers.part(LARGE_ANSWER_PARTS),
+            waiting: Permits::new(host.connections.limits.http_waiters_max()),
+            in_flight: Permits::new(host.buffers.budget.core_limits().requests_max / REQUEST_PARTS),
+            large_answers: host.buffers.answers.sub_pool(LARGE_ANSWER_PARTS),
             host,
             settings,
             tasks,
@@ -73,18 +73,18 @@ impl HttpFrontend {
     }
 
     /// Returns an answer that may contain large values. It counts as memory until it is sent.
-    pub(super) fn json(&self, to: &Principal, json: &Value) -> Response {
+    pub(super) fn json_response(&self, to: &Principal, json: &Value) -> Response {
         let body = serde_json::to_vec(json).expect("a JSON value can be written");
         // A boxed slice has no spare capacity, which would not be counted.
         let body = self
             .host
             .buffers
-            .hold(&to.name, body.into_boxed_slice().into());
+            .charge_answer(&to.name, body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 
     /// Takes a permit for a request that waits.
-    pub(super) fn waiting(&self, from: &Principal) -> Result<Permit, HttpError> {
+    pub(super) fn acquire_waiter_permit(&self, from: &Principal) -> Result<Permit, HttpError> {
         if self
             .host
             .connections
@@ -99,7 +99,7 @@ impl HttpFrontend {
 
     /// Counts a request that a limit refuses, and returns its error.
     pub(super) fn refuse(&self, limit: Limit) -> ErrorBody {
-        self.host.metrics.refused(limit);
+        self.host.metrics.count_refused(limit);
         overloaded(limit)
     }
 
@@ -148,7 +148,10 @@ impl HttpFrontend {
     }
 
     /// Waits for the node's answer. `None` if the node stops without one.
-    pub(super) async fn outcome(&self, pending: PendingResponse) -> Option<quorate_wire::Response> {
+    pub(super) async fn await_response(
+        &self,
+        pending: PendingResponse,
+    ) -> Option<quorate_wire::Response> {
         // Biased: a stopping node refuses at once, which tells the client more.
         tokio::select! {
             biased;
@@ -158,27 +161,27 @@ impl HttpFrontend {
     }
 
     /// Sends a request to the node on behalf of an HTTP client, and waits for the answer.
-    pub(super) async fn ask(
+    pub(super) async fn send_request(
         &self,
         mut request: Request,
         from: &Principal,
     ) -> Result<quorate_wire::Response, HttpError> {
         let _permit = self.admit(&mut request, from).await?;
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
-        let answer = Box::pin(self.host.ask_paced(request, from));
+        let answer = Box::pin(self.host.reserve_and_submit(request, from));
         match self.stop.run_until_cancelled(answer).await {
             None if waits => Err(self.refuse(Limit::Draining).into()),
-            answer => answered(answer.and_then(Result::ok)),
+            answer => response_to_result(answer.and_then(Result::ok)),
         }
     }
 }
 
 /// Separates the node's errors from its other answers. `None` means that the node has stopped.
-pub(super) fn answered(
+pub(super) fn response_to_result(
     answer: Option<quorate_wire::Response>,
 ) -> Result<quorate_wire::Response, HttpError> {
     match answer {
-        Some(quorate_wire::Response::Error(error)) => Err(HttpError::of_node(error)),
+        Some(quorate_wire::Response::Error(error)) => Err(HttpError::from_node_error(error)),
         Some(response) => Ok(response),
         None => Err(HttpError::stopping()),
     }

@@ -16,11 +16,13 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
     body::{detect_disconnect, receive},
-    headers::{CONTEXT, OP_ID, RESENT, set, set_context, set_siblings, set_version, untagged},
+    headers::{
+        CONTEXT, OP_ID, RESENT, parse_etag, set, set_context, set_sibling_count, set_version,
+    },
     refusal::HttpError,
-    target::{KeyPath, query, sites_of, timeout_ms},
+    target::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     unused,
-    web::{HttpFrontend, answered},
+    web::{HttpFrontend, response_to_result},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
 use crate::view::{self, data::WriteView};
@@ -63,55 +65,56 @@ pub(super) struct WriteQuery {
 }
 
 /// Answers a `PUT`, `POST` or `DELETE` of a key.
-pub(super) async fn run(
+pub(super) async fn handle_write(
     web: &HttpFrontend,
     principal: &Principal,
     target: KeyPath,
     mut request: Request,
 ) -> Result<Response, HttpError> {
-    let query: WriteQuery = query(request.uri())?;
-    let kind = kind_of(request.method(), query.op)?;
+    let query: WriteQuery = parse_query(request.uri())?;
+    let kind = resolve_write_kind(request.method(), query.op)?;
     let operand = kind.shape().operand;
     if operand == Operand::Tombstone {
-        request = unused::any_body(request).await?;
+        request = unused::refuse_any_body(request).await?;
     }
     let (head, body) = request.into_parts();
     let headers = &head.headers;
     let mut spec = WriteSpec {
         kind,
         bucket: &target.bucket,
-        name: target.name()?,
+        name: target.key_name()?,
         value: None,
         value_input: "body",
         content_type: None,
         by: query.by,
         ttl: query.ttl.as_deref(),
-        precondition: precondition(headers, query.if_version)?,
+        precondition: parse_precondition(headers, query.if_version)?,
         blind: query.blind,
-        op_id: text(headers, &OP_ID)?,
+        op_id: header_text(headers, &OP_ID)?,
         retry: query.retry,
         w: query.w,
         pw: query.pw,
-        sites: sites_of(query.sites.as_deref())?,
+        sites: parse_sites(query.sites.as_deref())?,
         sloppy: query.sloppy,
-        timeout_ms: timeout_ms(query.timeout.as_deref())?,
+        timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
     };
     // Clients send a content type with any body, so the other kinds ignore it.
     if operand == Operand::TypedValue {
-        spec.content_type = text(headers, &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
+        spec.content_type =
+            header_text(headers, &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
     }
     // The lease keeps the body's memory reserved until the node has answered.
     let (body, _lease) = receive(web, principal, headers, body).await?;
     spec.value = (operand.is_value() || !body.is_empty()).then_some(body);
-    send(web, principal, spec).await
+    execute_write(web, principal, spec).await
 }
 
 /// Only a `POST` may name its kind. A proxy may repeat any other method on another node by itself.
-fn kind_of(method: &Method, op: Option<WriteKind>) -> Result<WriteKind, HttpError> {
+fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKind, HttpError> {
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            unused::refuse("a delete", &[("op", op.is_some())])?;
+            unused::refuse_inputs("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (_, Some(_)) => Err(HttpError::bad(
@@ -121,33 +124,37 @@ fn kind_of(method: &Method, op: Option<WriteKind>) -> Result<WriteKind, HttpErro
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
+fn header_text<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a str>, HttpError> {
     let value = headers.get(name).map(|value| value.to_str());
     let value = value.transpose();
     value.map_err(|_| HttpError::bad(format!("the header {name} is not text")))
 }
 
-fn precondition(
+fn parse_precondition(
     headers: &HeaderMap,
     if_version: Option<u64>,
 ) -> Result<Precondition<'_>, HttpError> {
     let bad_tag =
         || HttpError::bad("If-Match takes one entity tag, in quotes, as a get has shown it");
-    let if_match = text(headers, &header::IF_MATCH)?.map(|tag| untagged(tag).ok_or_else(bad_tag));
-    let if_absent = match text(headers, &header::IF_NONE_MATCH)? {
+    let if_match =
+        header_text(headers, &header::IF_MATCH)?.map(|tag| parse_etag(tag).ok_or_else(bad_tag));
+    let if_absent = match header_text(headers, &header::IF_NONE_MATCH)? {
         None => false,
         Some("*") => true,
         Some(_) => return Err(HttpError::bad("If-None-Match takes only *")),
     };
     Ok(Precondition {
-        context: text(headers, &CONTEXT)?,
+        context: header_text(headers, &CONTEXT)?,
         if_match: if_match.transpose()?,
         if_absent,
         if_version,
     })
 }
 
-async fn send(
+async fn execute_write(
     web: &HttpFrontend,
     principal: &Principal,
     spec: WriteSpec<'_>,
@@ -155,23 +162,25 @@ async fn send(
     let bucket = spec.bucket;
     let key = spec.name.clone();
     let size = spec.value.as_deref().map_or(0, <[u8]>::len);
-    let write = spec.translate(|bucket| web.host.may_be_strong(bucket))?;
+    let write = spec.into_request(|bucket| web.host.may_be_strong(bucket))?;
     let conditional = write.is_conditional;
     let is_too_large = || {
         web.host
             .value_bytes_max(bucket)
             .is_some_and(|max| max < size)
     };
-    let mut request = write.complete(web, principal).await?;
+    let mut request = write.prepare_request(web, principal).await?;
     let _permit = web.admit(&mut request, principal).await?;
     detect_disconnect(web).await;
-    let pending = web.host.ask(request, principal);
+    let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
-    let answer = answered(web.outcome(pending).await);
+    let answer = response_to_result(web.await_response(pending).await);
     let refused = |refusal: HttpError| {
-        let refusal = refusal.or_too_large(is_too_large).with(OP_ID, &op_id);
+        let refusal = refusal
+            .or_too_large(is_too_large)
+            .with_header(OP_ID, &op_id);
         if conditional {
-            refusal.conditional()
+            refusal.conflict_to_412()
         } else {
             refusal
         }
@@ -183,7 +192,7 @@ async fn send(
     let mut response = axum::Json(json).into_response();
     let headers = response.headers_mut();
     set_version(headers, reply.version);
-    set_siblings(headers, &reply.siblings);
+    set_sibling_count(headers, &reply.siblings);
     set_context(headers, &Context::from_bytes(reply.context));
     set(headers, OP_ID, &op_id);
     if reply.resent {
@@ -209,8 +218,9 @@ mod tests {
 
     #[test]
     fn a_context_comes_in_one_of_three_ways() {
-        let got =
-            |pairs: &[(&'static str, &str)]| precondition(&headers(pairs), None).ok()?.parse().ok();
+        let got = |pairs: &[(&'static str, &str)]| {
+            parse_precondition(&headers(pairs), None).ok()?.parse().ok()
+        };
         let bytes = Some(Bytes::from_static(&[0, 1, 2]));
         assert_eq!(got(&[]), Some((None, Condition::None)));
         let plain = got(&[("x-quorate-context", "AAEC")]);

@@ -151,7 +151,7 @@ pub(super) struct WriteSpec<'a> {
 
 impl WriteSpec<'_> {
     /// Checks the inputs, and builds the request. `may_be_strong` takes the name of the bucket.
-    pub(super) fn translate(
+    pub(super) fn into_request(
         self,
         may_be_strong: impl FnOnce(&str) -> bool,
     ) -> Result<Translated, ErrorBody> {
@@ -230,9 +230,9 @@ impl WriteSpec<'_> {
             ("blind", self.blind && operand != Operand::Tombstone),
             ("ttl", self.ttl.is_some() && operand == Operand::Tombstone),
         ];
-        unused::refuse(subject, &inputs)?;
+        unused::refuse_inputs(subject, &inputs)?;
         if !self.precondition.is_missing() {
-            unused::refuse(
+            unused::refuse_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;
@@ -256,7 +256,7 @@ pub(super) struct Translated {
 }
 
 impl Translated {
-    pub(super) const fn get(get: GetRequest) -> Self {
+    pub(super) const fn from_get(get: GetRequest) -> Self {
         Self {
             request: Request::Get(get),
             is_conditional: false,
@@ -265,7 +265,7 @@ impl Translated {
     }
 
     /// Returns the request, ready to be sent. After an error, nothing was applied.
-    pub(super) async fn complete(
+    pub(super) async fn prepare_request(
         mut self,
         web: &HttpFrontend,
         principal: &Principal,
@@ -274,14 +274,14 @@ impl Translated {
             && let Request::Delete(delete) = &mut self.request
         {
             // Boxed, so that a put does not hold the state of this read.
-            Box::pin(read_context(web, principal, delete)).await?;
+            Box::pin(fetch_delete_context(web, principal, delete)).await?;
         }
         Ok(self.request)
     }
 }
 
 /// Reads the key, and gives the delete the context of that read. The read's time is taken off its timeout.
-async fn read_context(
+async fn fetch_delete_context(
     web: &HttpFrontend,
     principal: &Principal,
     delete: &mut WriteRequest,
@@ -295,7 +295,7 @@ async fn read_context(
         ..GetRequest::default()
     });
     let began = Instant::now();
-    let seen = match web.host.ask_paced(get, principal).await {
+    let seen = match web.host.reserve_and_submit(get, principal).await {
         Ok(Response::Got(seen)) => seen,
         Ok(Response::Error(error)) => return Err(tools::before_delete(error.into())),
         Ok(_) | Err(_) => {

@@ -150,7 +150,7 @@ impl MemoryBudget {
     }
 
     /// The limits of the core that concern memory; the others have their defaults.
-    pub(crate) fn limits(self) -> Limits {
+    pub(crate) fn core_limits(self) -> Limits {
         let usual = Limits::default();
         Limits {
             requests_max: self.fraction(64 * KIB, usual.requests_max),
@@ -182,10 +182,10 @@ impl MemoryBudget {
 /// Returns the memory of this machine, or the limit of this process's cgroup if that is lower. `None`
 /// on a system without `/proc`.
 pub(crate) fn available_memory() -> Option<u64> {
-    available_below(Path::new("/"))
+    available_memory_at(Path::new("/"))
 }
 
-fn available_below(root: &Path) -> Option<u64> {
+fn available_memory_at(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = read(&root.join("proc/meminfo")).lines().find_map(|line| {
         let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
@@ -253,7 +253,7 @@ mod tests {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-            available_below(root.path())
+            available_memory_at(root.path())
         };
         let groups = "4:cpu,memory:/old/node\n1:cpu:/other\n0::/new/node\n";
         assert_eq!(after("proc/self/cgroup", groups), None);

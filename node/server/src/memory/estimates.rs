@@ -28,7 +28,7 @@ pub(crate) struct BucketSlot(usize);
 impl BucketSlot {
     /// Returns `None` for the requests of operators, which need no memory for values, and for those that
     /// mostly wait.
-    pub(crate) fn of(request: &Request) -> Option<Self> {
+    pub(crate) fn for_request(request: &Request) -> Option<Self> {
         let bucket = match request {
             Request::Get(get) => &get.bucket,
             Request::Put(write) | Request::Delete(write) => &write.bucket,
@@ -68,8 +68,8 @@ impl AnswerSizes {
     }
 
     /// Returns the probable size of a request's answer. A put also shows what later gets will find.
-    pub(crate) fn expect(&self, request: &Request) -> usize {
-        let Some(BucketSlot(slot)) = BucketSlot::of(request) else {
+    pub(crate) fn estimate(&self, request: &Request) -> usize {
+        let Some(BucketSlot(slot)) = BucketSlot::for_request(request) else {
             return 0;
         };
         if let Request::Put(write) = request {
@@ -88,7 +88,7 @@ impl AnswerSizes {
 
     /// Lowers the estimates of a bucket whose request was refused. Without an answer to learn from, they
     /// would stay too high, and small answers would go on waiting for memory.
-    pub(crate) fn lower(&self, bucket: Option<BucketSlot>) {
+    pub(crate) fn lower_estimates(&self, bucket: Option<BucketSlot>) {
         if let Some(BucketSlot(slot)) = bucket {
             add_sample(&self.reads[slot], 0);
             add_sample(&self.pages[slot], 0);
@@ -97,13 +97,13 @@ impl AnswerSizes {
     }
 
     /// Learns from the answer to a request in this bucket.
-    pub(crate) fn learn(&self, BucketSlot(slot): BucketSlot, response: &Response) {
+    pub(crate) fn record_response(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {
-            add_sample(&self.reads[slot], bytes_of(&got.siblings));
+            add_sample(&self.reads[slot], total_value_bytes(&got.siblings));
         } else if let Response::Found(_) = response {
-            add_sample(&self.pages[slot], read_bytes(response));
+            add_sample(&self.pages[slot], response_bytes(response));
         } else if let Response::Written(written) = response {
-            add_sample(&self.writes[slot], bytes_of(&written.siblings));
+            add_sample(&self.writes[slot], total_value_bytes(&written.siblings));
         }
     }
 }
@@ -123,9 +123,9 @@ fn add_sample(mean: &AtomicUsize, bytes: usize) {
 }
 
 /// The size of what a get or a query has read; zero for other answers.
-pub(crate) fn read_bytes(response: &Response) -> usize {
+pub(crate) fn response_bytes(response: &Response) -> usize {
     if let Response::Got(got) = response {
-        bytes_of(&got.siblings)
+        total_value_bytes(&got.siblings)
     } else if let Response::Found(page) = response {
         page.items.iter().map(FoundItem::bytes).sum()
     } else if let Response::Changes(page) = response {
@@ -136,7 +136,7 @@ pub(crate) fn read_bytes(response: &Response) -> usize {
 }
 
 /// The total size of the values of these versions.
-pub(crate) fn bytes_of(siblings: &[Version]) -> usize {
+pub(crate) fn total_value_bytes(siblings: &[Version]) -> usize {
     let values = siblings.iter().filter_map(|version| version.value.as_ref());
     values.map(Bytes::len).sum()
 }
@@ -156,7 +156,7 @@ mod tests {
                 value: Some(vec![0; bytes].into()),
                 ..WriteRequest::default()
             });
-            assert!((0..200).all(|_| sizes.expect(&put) == 0));
+            assert!((0..200).all(|_| sizes.estimate(&put) == 0));
             Request::Get(GetRequest {
                 bucket: bucket.to_owned(),
                 ..GetRequest::default()
@@ -164,6 +164,6 @@ mod tests {
         };
         let small = after_puts("small", 100);
         let large = after_puts("large", 4_000_000);
-        assert!(sizes.expect(&small) < 200 && 3_900_000 < sizes.expect(&large));
+        assert!(sizes.estimate(&small) < 200 && 3_900_000 < sizes.estimate(&large));
     }
 }

@@ -72,11 +72,11 @@ impl Permits {
         } else {
             1
         };
-        Self(BytePool::within(count, Parent::None, turns))
+        Self(BytePool::with_parent(count, Parent::None, turns))
     }
 
     /// Returns a semaphore that never grants more than `limit`, although fair shares may overdraw its size.
-    pub(crate) fn never_above(limit: usize) -> Self {
+    pub(crate) fn with_hard_limit(limit: usize) -> Self {
         Self::new(limit / 3 * 2)
     }
 
@@ -109,13 +109,13 @@ pub(crate) struct ByteLease {
 
 impl BytePool {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Self::within(max, Parent::None, 1)
+        Self::with_parent(max, Parent::None, 1)
     }
 
     /// Returns a sub-pool for one connection or purpose, which may use one of this many `parts` of this
     /// pool.
-    pub(crate) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
-        Self::within(self.max / parts, Parent::PartOf(self.clone()), self.turns)
+    pub(crate) fn sub_pool(self: &Arc<Self>, parts: usize) -> Arc<Self> {
+        Self::with_parent(self.max / parts, Parent::PartOf(self.clone()), self.turns)
     }
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
@@ -136,12 +136,12 @@ impl BytePool {
             let live = shares.len();
             shares.reserve(live);
         }
-        let share = Self::within(self.max, parent, self.turns);
+        let share = Self::with_parent(self.max, parent, self.turns);
         shares.insert(user.into(), Arc::downgrade(&share));
         share
     }
 
-    fn within(max: usize, parent: Parent, turns: usize) -> Arc<Self> {
+    fn with_parent(max: usize, parent: Parent, turns: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
             used: AtomicUsize::new(0),
@@ -163,21 +163,21 @@ impl BytePool {
     }
 
     /// The bytes that count against `max`: all but those that other users have borrowed.
-    fn load(&self) -> usize {
+    fn counted_bytes(&self) -> usize {
         let (pool, own) = match &self.parent {
-            Parent::ShareOf(whole) => (&**whole, self.beyond_half(self.used())),
+            Parent::ShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
             Parent::None | Parent::PartOf(_) => (self, 0),
         };
         let by_others = pool.borrowed.load(Ordering::Relaxed) - own;
         pool.used().saturating_sub(by_others.max(0).cast_unsigned())
     }
 
-    const fn beyond_half(&self, used: usize) -> isize {
+    const fn bytes_above_half(&self, used: usize) -> isize {
         used.saturating_sub(self.max / 2).cast_signed()
     }
 
     /// The pool or share of which this is a part.
-    fn whole(&self) -> Option<&Self> {
+    fn parent_of_sub_pool(&self) -> Option<&Self> {
         match &self.parent {
             Parent::PartOf(whole) => Some(whole),
             Parent::None | Parent::ShareOf(_) => None,
@@ -185,7 +185,7 @@ impl BytePool {
     }
 
     /// The pool of which this is a share, or else itself.
-    fn shared(&self) -> &Self {
+    fn shared_pool(&self) -> &Self {
         match &self.parent {
             Parent::ShareOf(whole) => whole,
             Parent::None | Parent::PartOf(_) => self,
@@ -193,26 +193,26 @@ impl BytePool {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.max <= self.load()
-            || (FLOOR_BYTES < self.used() && self.whole().is_some_and(Self::is_full))
+        self.max <= self.counted_bytes()
+            || (FLOOR_BYTES < self.used() && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
     /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
     /// times with those that other users have borrowed.
     pub(crate) fn is_exhausted(&self) -> bool {
-        let pool = self.whole().unwrap_or(self);
-        2 * pool.max <= pool.load() || 3 * pool.max <= pool.shared().used()
+        let pool = self.parent_of_sub_pool().unwrap_or(self);
+        2 * pool.max <= pool.counted_bytes() || 3 * pool.max <= pool.shared_pool().used()
     }
 
     /// True if a task waits for bytes.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn has_waiters(&self) -> bool {
         self.turn.available_permits() < self.turns
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.await_turn().await;
-        let _whole = match self.whole() {
+        let _whole = match self.parent_of_sub_pool() {
             Some(whole) if SMALL_BYTES < self.used() + bytes => Some(whole.await_turn().await),
             Some(_) | None => None,
         };
@@ -223,8 +223,8 @@ impl BytePool {
         let turn = self.turn.acquire().await;
         loop {
             // Made before the check, so that it misses no release.
-            let freed = self.shared().freed.notified();
-            if self.load() < self.max {
+            let freed = self.shared_pool().freed.notified();
+            if self.counted_bytes() < self.max {
                 return turn;
             }
             freed.await;
@@ -239,12 +239,12 @@ impl BytePool {
         lease
     }
 
-    fn with_whole(&self) -> impl Iterator<Item = &Self> {
-        [self].into_iter().chain(self.whole())
+    fn self_and_parent(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.parent_of_sub_pool())
     }
 
     /// Adds `change` to the bytes of this pool and its parents.
-    fn count(&self, change: isize) {
+    fn adjust_used(&self, change: isize) {
         if change == 0 {
             return;
         }
@@ -254,14 +254,14 @@ impl BytePool {
             .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
         match &self.parent {
             Parent::None => {}
-            Parent::PartOf(whole) => whole.count(change),
+            Parent::PartOf(whole) => whole.adjust_used(change),
             Parent::ShareOf(whole) => {
-                let borrowed =
-                    self.beyond_half(before.wrapping_add_signed(change)) - self.beyond_half(before);
+                let borrowed = self.bytes_above_half(before.wrapping_add_signed(change))
+                    - self.bytes_above_half(before);
                 if borrowed != 0 {
                     whole.borrowed.fetch_add(borrowed, Ordering::SeqCst);
                 }
-                whole.count(change);
+                whole.adjust_used(change);
             }
         }
         if change < 0 && self.max <= before {
@@ -283,24 +283,24 @@ impl ByteLease {
     /// Takes further bytes without waiting.
     pub(crate) fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
-        self.pool.count(bytes.cast_signed());
+        self.pool.adjust_used(bytes.cast_signed());
     }
 
     /// Makes the lease cover the bytes that have `arrived` of a request of `length` bytes. Cancel-safe.
     ///
     /// Requests that each waited for their next bytes would block each other. So once half of the pool is in
     /// use, this waits for all the rest.
-    pub(crate) async fn cover(&mut self, arrived: usize, length: usize) {
-        if !self.try_cover(arrived) {
+    pub(crate) async fn grow_to_cover(&mut self, arrived: usize, length: usize) {
+        if !self.try_grow_to_cover(arrived) {
             let mut rest = self.pool.reserve(length.max(arrived) - self.bytes).await;
             self.bytes += std::mem::take(&mut rest.bytes);
         }
     }
 
-    /// Like [`cover`](Self::cover), but returns false where that would reserve the rest.
-    pub(crate) fn try_cover(&mut self, arrived: usize) -> bool {
+    /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false where that would reserve the rest.
+    pub(crate) fn try_grow_to_cover(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
-        let has_room = more == 0 || self.pool.load() + more < self.pool.max / 2;
+        let has_room = more == 0 || self.pool.counted_bytes() + more < self.pool.max / 2;
         if has_room {
             self.grow(more);
         }
@@ -310,8 +310,8 @@ impl ByteLease {
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         let is_small = self.bytes + bytes <= SMALL_BYTES && !self.pool.is_exhausted();
-        let has_room = |pool: &BytePool| pool.load() < pool.max + self.bytes;
-        let may_grow = is_small || self.pool.with_whole().all(has_room);
+        let has_room = |pool: &BytePool| pool.counted_bytes() < pool.max + self.bytes;
+        let may_grow = is_small || self.pool.self_and_parent().all(has_room);
         if may_grow {
             self.grow(bytes);
         }
@@ -319,14 +319,14 @@ impl ByteLease {
     }
 
     /// Returns the same data. The lease ends when the last slice of that data is dropped.
-    pub(crate) fn attach(self, data: Bytes) -> Bytes {
+    pub(crate) fn attach_to_bytes(self, data: Bytes) -> Bytes {
         Bytes::from_owner(LeasedBytes { data, _lease: self })
     }
 }
 
 impl Drop for ByteLease {
     fn drop(&mut self) {
-        self.pool.count(-self.bytes.cast_signed());
+        self.pool.adjust_used(-self.bytes.cast_signed());
     }
 }
 
@@ -361,7 +361,9 @@ mod tests {
     fn tasks_wait_in_order_until_the_last_slice_is_dropped() {
         let pool = BytePool::new(10);
         let lease = granted(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
-        let slice = lease.attach(Bytes::from_static(b"value")).slice(1..2);
+        let slice = lease
+            .attach_to_bytes(Bytes::from_static(b"value"))
+            .slice(1..2);
         let mut first = pin!(pool.reserve(10));
         let mut second = pin!(pool.reserve(1));
         assert!(granted(first.as_mut()).is_none() && granted(second.as_mut()).is_none());
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_user_alone_fills_a_pool_and_another_still_gets_half() {
-        let permits = Permits::never_above(12);
+        let permits = Permits::with_hard_limit(12);
         let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
         let mut first = take_all("first");
         let second = take_all("second");
@@ -398,25 +400,25 @@ mod tests {
         let pool = BytePool::new(100);
         let mut lease = pool.of("user").charge(0);
         for (arrived, held) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
-            lease.cover(arrived, 90).now_or_never().unwrap();
+            lease.grow_to_cover(arrived, 90).now_or_never().unwrap();
             assert_eq!(pool.used(), held);
         }
     }
 
     #[test]
     fn only_one_lease_grows_beyond_a_part() {
-        let part = BytePool::new(16 * SMALL_BYTES).part(4);
+        let part = BytePool::new(16 * SMALL_BYTES).sub_pool(4);
         let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
         assert!((0..8).all(|_| large.try_grow(SMALL_BYTES)));
-        assert!(small.try_grow(SMALL_BYTES) && !small.try_grow(1) && !part.is_awaited());
+        assert!(small.try_grow(SMALL_BYTES) && !small.try_grow(1) && !part.has_waiters());
         let mut waiting = pin!(part.reserve(1));
-        assert!(granted(waiting.as_mut()).is_none() && part.is_awaited());
+        assert!(granted(waiting.as_mut()).is_none() && part.has_waiters());
     }
 
     #[test]
     fn a_connection_gets_only_its_part_and_always_a_little() {
         let whole = BytePool::new(8 * SMALL_BYTES);
-        let [one, two, three] = [(); 3].map(|()| whole.part(2));
+        let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
         let _one = one.charge(4 * SMALL_BYTES);
         assert!(one.is_full() && granted(pin!(one.reserve(1))).is_none());
         let _two = granted(pin!(two.reserve(4 * SMALL_BYTES))).unwrap();

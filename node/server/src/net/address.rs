@@ -31,7 +31,7 @@ impl OwnAddress {
     }
 
     /// The address that the other nodes pass on to their clients.
-    pub(crate) fn offer(&self) -> Option<String> {
+    pub(crate) fn advertised(&self) -> Option<String> {
         let port = self.bound.port();
         self.is_shared.then(|| match self.host.parse() {
             Ok(ip) => SocketAddr::new(ip, port).to_string(),
@@ -70,7 +70,11 @@ mod tests {
             ("127.0.0.1:6379", "10.0.0.1:7000", None),
         ] {
             let address = OwnAddress::new(bound.parse().unwrap(), advertised);
-            assert_eq!(address.offer().as_deref(), offer, "{bound} {advertised}");
+            assert_eq!(
+                address.advertised().as_deref(),
+                offer,
+                "{bound} {advertised}"
+            );
         }
     }
 }

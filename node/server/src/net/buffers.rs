@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::{
     memory::{
         budget::MemoryBudget,
-        estimates::{AnswerSizes, read_bytes},
+        estimates::{AnswerSizes, response_bytes},
         pool::{ByteLease, BytePool, Permits, SMALL_BYTES},
     },
     observe::metrics::Metrics,
@@ -54,13 +54,13 @@ impl Buffers {
 
     /// Replaces the answer to a get or query by a refusal if `pool` has no room for it, or if it would
     /// exceed the `room` of its connection. Then calls `count`.
-    pub(crate) fn check(
+    pub(crate) fn refuse_if_no_room(
         pool: &BytePool,
         response: &mut Response,
         room: usize,
         count: impl FnOnce(Limit),
     ) {
-        if let bytes @ TINY_BYTES.. = read_bytes(response)
+        if let bytes @ TINY_BYTES.. = response_bytes(response)
             && (room < bytes || pool.is_exhausted())
         {
             count(Limit::AnswerBytes);
@@ -69,16 +69,19 @@ impl Buffers {
     }
 
     /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
-    pub(crate) fn hold(&self, user: &str, data: Bytes) -> Bytes {
+    pub(crate) fn charge_answer(&self, user: &str, data: Bytes) -> Bytes {
         if data.len() <= TINY_BYTES {
             return data;
         }
-        self.answers.of(user).charge(data.len()).attach(data)
+        self.answers
+            .of(user)
+            .charge(data.len())
+            .attach_to_bytes(data)
     }
 
     /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
     /// answer.
-    pub(crate) async fn get<E, F: Future<Output = Result<Response, E>>>(
+    pub(crate) async fn read_with_reservation<E, F: Future<Output = Result<Response, E>>>(
         &self,
         user: &str,
         expected: usize,
@@ -86,16 +89,22 @@ impl Buffers {
         ask: impl FnOnce() -> F,
     ) -> Result<Response, E> {
         let pool = self.answers.of(user);
-        let Some(_expected) = reserve_in_time(&pool, expected).await else {
-            return Ok(Response::Error(no_memory(Limit::AnswerBytes, metrics)));
+        let Some(_expected) = reserve_with_timeout(&pool, expected).await else {
+            return Ok(Response::Error(refuse_for_memory(
+                Limit::AnswerBytes,
+                metrics,
+            )));
         };
         let mut response = ask().await?;
-        Self::check(&pool, &mut response, usize::MAX, |limit| {
-            metrics.refused(limit);
+        Self::refuse_if_no_room(&pool, &mut response, usize::MAX, |limit| {
+            metrics.count_refused(limit);
         });
         if let Response::Got(got) = &mut response {
             for sibling in &mut got.siblings {
-                sibling.value = sibling.value.take().map(|value| self.hold(user, value));
+                sibling.value = sibling
+                    .value
+                    .take()
+                    .map(|value| self.charge_answer(user, value));
             }
         }
         Ok(response)
@@ -103,7 +112,7 @@ impl Buffers {
 }
 
 /// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.
-pub(crate) async fn reserve_in_time(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
+pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
     if bytes <= SMALL_BYTES && !pool.is_exhausted() {
         return Some(pool.charge(bytes));
     }
@@ -111,8 +120,8 @@ pub(crate) async fn reserve_in_time(pool: &Arc<BytePool>, bytes: usize) -> Optio
 }
 
 /// Counts a request that is refused for lack of memory, and returns its error.
-pub(crate) fn no_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
-    metrics.refused(limit);
+pub(crate) fn refuse_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
+    metrics.count_refused(limit);
     overloaded(limit)
 }
 

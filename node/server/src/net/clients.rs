@@ -42,7 +42,7 @@ impl Clients {
         }
         for send_queue in send_queues.iter().filter_map(Weak::upgrade) {
             // Skip clients that are gone or whose send queue is full.
-            let _ = send_queue.offer(|buffer| {
+            let _ = send_queue.try_push(|buffer| {
                 buffer.extend_from_slice(&frame);
                 Ok(())
             });
@@ -69,7 +69,7 @@ mod tests {
             clients.add(&send_queue());
         }
         clients.send_ring(RingReply::default);
-        assert!(stays.take().is_some());
+        assert!(stays.pop_chunk().is_some());
         assert!(clients.0.lock().unwrap().len() < 10);
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct ClientBatch {
 impl ClientBatch {
     /// Returns the size of the largest answer that the connection may still take. A connection within
     /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn answer_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
@@ -35,7 +35,7 @@ impl ClientBatch {
 }
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.
-pub(crate) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
+pub(crate) fn cancel_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
     let cancels = (0_usize..)
         .zip(frames)
         .filter(|(_, frame)| frame.kind == kind::CANCEL);
@@ -44,7 +44,7 @@ pub(crate) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
 
 /// Removes the requests that a later frame cancels. They are neither started nor answered.
 pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
-    let cancelled = cancelled(frames);
+    let cancelled = cancel_positions(frames);
     let mut at = 0;
     frames.retain(|frame| {
         at += 1;
@@ -53,7 +53,7 @@ pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
 }
 
 /// Sends a response to a client. If the response is too large for a frame, sends an error instead.
-pub(crate) fn answer(send_queue: &SendQueue, frame: u64, response: &Response) {
+pub(crate) fn send_response(send_queue: &SendQueue, frame: u64, response: &Response) {
     match send_queue.push(|buffer| response.append_to(buffer, frame)) {
         // The client has disconnected.
         Ok(()) | Err(PushError::Closed | PushError::Full) => {}
@@ -70,7 +70,7 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
     let refuse = |error| {
         let text = format!("the request cannot be read: {error}");
         let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
-        answer(send_queue, frame.id, &Response::Error(error));
+        send_response(send_queue, frame.id, &Response::Error(error));
     };
     Request::decode(frame.kind, &frame.body)
         .map_err(refuse)

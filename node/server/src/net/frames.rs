@@ -21,7 +21,7 @@ pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
 const CHUNKS_MAX: usize = 64;
 
 /// Converts a connection's close code to QUIC's integer type.
-pub(crate) fn code(code: u32) -> VarInt {
+pub(crate) fn quic_close_code(code: u32) -> VarInt {
     VarInt::from_u32(code)
 }
 
@@ -81,7 +81,7 @@ impl Frames {
     }
 
     /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
-    pub(crate) const fn allow_messages(&mut self) {
+    pub(crate) const fn allow_peer_frame_size(&mut self) {
         self.reader.allow_answers();
     }
 
@@ -99,7 +99,7 @@ impl Frames {
         bytes: usize,
         frames: &mut Vec<Frame>,
     ) -> Result<Arrived, ReceiveError> {
-        while !self.complete(frames)? {
+        while !self.take_complete_frames(frames)? {
             if let Some(length) = self.reader.awaited().filter(|length| bytes < *length) {
                 return Ok(Arrived::Header(length));
             }
@@ -120,7 +120,7 @@ impl Frames {
         let bytes = read
             .map_err(|_| ReceiveError::Stalled)??
             .ok_or(ReceiveError::Torn)?;
-        self.complete(frames)?;
+        self.take_complete_frames(frames)?;
         Ok(bytes)
     }
 
@@ -130,7 +130,7 @@ impl Frames {
     }
 
     /// Appends the complete frames. Returns false if there is none.
-    fn complete(&mut self, frames: &mut Vec<Frame>) -> Result<bool, FrameError> {
+    fn take_complete_frames(&mut self, frames: &mut Vec<Frame>) -> Result<bool, FrameError> {
         while let Some(frame) = self.reader.next_frame()? {
             frames.push(frame);
         }
@@ -152,7 +152,7 @@ impl Frames {
         }
     }
 
-    pub(crate) async fn one(&mut self) -> Result<Frame, HandshakeError> {
+    pub(crate) async fn receive_one(&mut self) -> Result<Frame, HandshakeError> {
         loop {
             if let Some(frame) = self.reader.next_frame().map_err(ReceiveError::from)? {
                 return Ok(frame);
@@ -172,8 +172,8 @@ impl Frames {
         hello: &Hello,
         cluster: u128,
     ) -> Result<(), HandshakeError> {
-        write(send, kind::HELLO, hello).await?;
-        let frame = self.one().await?;
+        write_frame(send, kind::HELLO, hello).await?;
+        let frame = self.receive_one().await?;
         match frame.kind {
             kind::HELLO_REPLY => {
                 decode_body::<HelloReply>(&frame.body)?.check(cluster)?;
@@ -197,7 +197,7 @@ impl Frames {
         site: &str,
         ring_epoch: u64,
     ) -> Result<Hello, HandshakeError> {
-        let frame = self.one().await?;
+        let frame = self.receive_one().await?;
         if frame.kind != kind::HELLO {
             return Err(HandshakeError::NoHello);
         }
@@ -208,7 +208,7 @@ impl Frames {
                 if site != MAIN_SITE {
                     site.clone_into(&mut reply.site);
                 }
-                write(send, kind::HELLO_REPLY, &reply).await?;
+                write_frame(send, kind::HELLO_REPLY, &reply).await?;
                 Ok(hello)
             }
             Err(error) => {
@@ -227,7 +227,7 @@ impl Frames {
     }
 }
 
-async fn write<T: serde::Serialize>(
+async fn write_frame<T: serde::Serialize>(
     send: &mut SendStream,
     kind: u16,
     body: &T,

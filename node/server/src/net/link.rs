@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     buffers::Buffers,
-    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
     send_queue::{PushError, SendQueue},
 };
 use crate::{
@@ -104,9 +104,9 @@ impl Link {
             hello,
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
-            data: SendQueue::new(buffers.peers.part(SEND_QUEUE_PARTS)),
-            bulk: SendQueue::new(buffers.peers.part(SEND_QUEUE_PARTS)),
-            published: SendQueue::new(buffers.relay.part(SEND_QUEUE_PARTS)),
+            data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
+            bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
+            published: SendQueue::new(buffers.relay.sub_pool(SEND_QUEUE_PARTS)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
             failure: Mutex::new(None),
@@ -122,7 +122,7 @@ impl Link {
     }
 
     /// Uses other credentials for new connections. An existing connection stays.
-    pub(crate) fn renew(
+    pub(crate) fn renew_credentials(
         &self,
         config: impl FnOnce(&str) -> Result<quinn::ClientConfig, TlsError>,
     ) -> Result<(), TlsError> {
@@ -137,12 +137,12 @@ impl Link {
     }
 
     /// Ends this outgoing connection permanently, because a newer one replaces it.
-    pub(crate) fn replace(&self) {
+    pub(crate) fn mark_replaced(&self) {
         self.replaced.cancel();
     }
 
     /// Waits until `replace` is called.
-    pub(crate) async fn is_replaced(&self) {
+    pub(crate) async fn until_replaced(&self) {
         self.replaced.cancelled().await;
     }
 
@@ -160,7 +160,7 @@ impl Link {
             Class::Bulk => (&self.bulk, "bulk"),
         };
         let mut large = None;
-        let pushed = send_queue.offer(|buffer| {
+        let pushed = send_queue.try_push(|buffer| {
             let start = buffer.len();
             wire::append(message, buffer)?;
             if class != Class::Control && LARGE_BYTES < buffer.len() - start {
@@ -173,14 +173,14 @@ impl Link {
             Ok(())
         });
         let pushed = match large {
-            Some(frame) => self.bulk.offer_large(frame.freeze()),
+            Some(frame) => self.bulk.try_push_large(frame.freeze()),
             None => pushed,
         };
         match pushed {
             Ok(()) => drop(metrics.sent.inc()),
-            Err(PushError::Closed | PushError::Full) => metrics.dropped(name),
+            Err(PushError::Closed | PushError::Full) => metrics.count_dropped_message(name),
             Err(PushError::Encode(error)) => {
-                metrics.dropped(name);
+                metrics.count_dropped_message(name);
                 tracing::error!(to = self.name, %error, "a message cannot be sent");
             }
         }
@@ -211,7 +211,7 @@ impl Link {
         };
         match pushed {
             Ok(()) => drop(metrics.sent.inc()),
-            Err(_) => metrics.dropped("published"),
+            Err(_) => metrics.count_dropped_message("published"),
         }
     }
 
@@ -219,17 +219,17 @@ impl Link {
     /// that is too large for a datagram uses the control stream.
     fn send_gossip(&self, message: &Message, metrics: &Metrics) {
         if let Message::Gossip(gossip) = message {
-            metrics.gossip.sent(&gossip.kind);
+            metrics.gossip.count_sent(&gossip.kind);
         }
         let connection = self
             .connection
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let Some(connection) = connection.as_ref() else {
-            return metrics.dropped("gossip");
+            return metrics.count_dropped_message("gossip");
         };
         let Ok(frame) = wire::encode(message) else {
-            return metrics.dropped("gossip");
+            return metrics.count_dropped_message("gossip");
         };
         let fits = connection
             .max_datagram_size()
@@ -241,17 +241,17 @@ impl Link {
     }
 
     fn send_control(&self, frame: &Bytes, metrics: &Metrics) {
-        let pushed = self.control.offer(|buffer| {
+        let pushed = self.control.try_push(|buffer| {
             buffer.extend_from_slice(frame);
             Ok(())
         });
         if pushed.is_err() {
-            metrics.dropped("gossip");
+            metrics.count_dropped_message("gossip");
         }
     }
 
     /// The peer's name and the round-trip time. None without a connection.
-    pub(crate) fn round_trip(&self) -> Option<(String, Duration)> {
+    pub(crate) fn round_trip_time(&self) -> Option<(String, Duration)> {
         let connection = self.connection.lock();
         let connection = connection.unwrap_or_else(PoisonError::into_inner);
         let rtt = connection.as_ref().map(Connection::rtt)?;
@@ -259,20 +259,20 @@ impl Link {
     }
 
     /// The peer's name and the error, if the last attempt to connect failed.
-    pub(crate) fn failure(&self) -> Option<(String, String)> {
+    pub(crate) fn last_connect_error(&self) -> Option<(String, String)> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         Some((self.name.clone(), failure.clone()?))
     }
 
     /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
-    pub(crate) fn peer(&self) -> Option<Arc<User>> {
+    pub(crate) fn peer_certificate(&self) -> Option<Arc<User>> {
         self.peer
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    fn set_failure(&self, why: Option<String>) {
+    fn set_connect_error(&self, why: Option<String>) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
@@ -282,7 +282,7 @@ impl Link {
     }
 
     /// Ends the connection if the peer's certificate is no longer valid.
-    pub(crate) fn check_again(&self) {
+    pub(crate) fn recheck_certificate(&self) {
         self.swept.notify_one();
     }
 
@@ -307,11 +307,13 @@ impl Link {
                 });
             match dialled {
                 Ok((connection, control, peer)) => {
-                    self.set_failure(None);
+                    self.set_connect_error(None);
                     tracing::info!(peer = self.name, address = self.address, "connected");
                     let since = Instant::now();
                     let (send, frames) = control;
-                    let reason = self.serve(connection, send, frames, || check(&peer)).await;
+                    let reason = self
+                        .send_until_closed(connection, send, frames, || check(&peer))
+                        .await;
                     tracing::info!(peer = self.name, %reason, "disconnected");
                     told = false;
                     if since.elapsed() > BACKOFF_MAX {
@@ -326,7 +328,7 @@ impl Link {
                         tracing::info!(peer = self.name, address = self.address, %error, "no link");
                     }
                     told = true;
-                    self.set_failure(Some(format!("{}: {error}", self.address)));
+                    self.set_connect_error(Some(format!("{}: {error}", self.address)));
                 }
             }
             let pause = backoff.mul_f64(jitter(Instant::now()));
@@ -359,7 +361,7 @@ impl Link {
     }
 
     /// Sends the link's buffered messages to the peer until the connection ends. Returns why it ended.
-    async fn serve(
+    async fn send_until_closed(
         &self,
         connection: Connection,
         mut control: quinn::SendStream,
@@ -406,7 +408,10 @@ impl Link {
         for send_queue in [&self.control, &self.data, &self.bulk, &self.published] {
             send_queue.close();
         }
-        connection.close(code(close::REPLACED), b"another connection follows");
+        connection.close(
+            quic_close_code(close::REPLACED),
+            b"another connection follows",
+        );
         reason
     }
 

@@ -27,7 +27,7 @@ pub(crate) async fn accept(
     port: Port,
 ) -> (TcpStream, SocketAddr) {
     loop {
-        connections.socket_available(port).await;
+        connections.wait_for_socket(port).await;
         match listener.accept().await {
             Ok((stream, address)) => {
                 // Answers are written at once; Nagle's algorithm would only add latency.

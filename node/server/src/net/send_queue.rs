@@ -86,7 +86,7 @@ impl SendQueue {
     }
 
     /// Like [`push`](Self::push), but refuses the frames if the send queue's pool is full.
-    pub(crate) fn offer(
+    pub(crate) fn try_push(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
     ) -> Result<(), PushError> {
@@ -96,9 +96,9 @@ impl SendQueue {
         self.push(encode)
     }
 
-    /// Like [`offer`](Self::offer), for one large frame. Skips it if the same frame is still on its way.
+    /// Like [`try_push`](Self::try_push), for one large frame. Skips it if the same frame is still queued.
     /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the send queue.
-    pub(crate) fn offer_large(&self, frame: Bytes) -> Result<(), PushError> {
+    pub(crate) fn try_push_large(&self, frame: Bytes) -> Result<(), PushError> {
         let mut state = self.state();
         if !state.open {
             return Err(PushError::Closed);
@@ -116,10 +116,10 @@ impl SendQueue {
         state.large.push(Arc::downgrade(&frame));
         if !state.buffer.is_empty() {
             // Earlier frames go first, or a flow of large ones would keep them waiting.
-            let earlier = self.finish(&mut state.buffer);
+            let earlier = self.freeze_buffer(&mut state.buffer);
             state.complete.push_back(earlier);
         }
-        let chunk = lease.attach(Bytes::from_owner(SharedFrame(frame)));
+        let chunk = lease.attach_to_bytes(Bytes::from_owner(SharedFrame(frame)));
         state.complete.push_back(chunk);
         drop(state);
         self.filled.notify_one();
@@ -141,7 +141,7 @@ impl SendQueue {
         }
         encode(&mut state.buffer).map_err(PushError::Encode)?;
         if CHUNK_BYTES <= state.buffer.len() {
-            let chunk = self.finish(&mut state.buffer);
+            let chunk = self.freeze_buffer(&mut state.buffer);
             state.complete.push_back(chunk);
         }
         drop(state);
@@ -155,7 +155,7 @@ impl SendQueue {
     pub(crate) async fn write_to(&self, stream: &mut SendStream) -> SendQueueError {
         self.open();
         loop {
-            let Some(chunk) = self.take() else {
+            let Some(chunk) = self.pop_chunk() else {
                 self.filled.notified().await;
                 continue;
             };
@@ -177,16 +177,16 @@ impl SendQueue {
     }
 
     /// Removes the oldest chunk.
-    pub(crate) fn take(&self) -> Option<Bytes> {
+    pub(crate) fn pop_chunk(&self) -> Option<Bytes> {
         let mut state = self.state();
         let oldest = state.complete.pop_front();
-        oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.finish(&mut state.buffer)))
+        oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.freeze_buffer(&mut state.buffer)))
     }
 
     /// Turns the buffer into a chunk. An idle send queue then holds no memory.
-    fn finish(&self, buffer: &mut BytesMut) -> Bytes {
+    fn freeze_buffer(&self, buffer: &mut BytesMut) -> Bytes {
         let lease = self.pool.charge(buffer.capacity());
-        lease.attach(mem::take(buffer).freeze())
+        lease.attach_to_bytes(mem::take(buffer).freeze())
     }
 }
 
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     fn offer(send_queue: &SendQueue, bytes: &[u8]) -> Result<(), PushError> {
-        send_queue.offer(|buffer| {
+        send_queue.try_push(|buffer| {
             buffer.extend_from_slice(bytes);
             Ok(())
         })
@@ -218,10 +218,10 @@ mod tests {
         send_queue.open();
         offer(&send_queue, b"ab").unwrap();
         offer(&send_queue, b"cd").unwrap();
-        assert_eq!(send_queue.take().unwrap(), &b"abcd"[..]);
+        assert_eq!(send_queue.pop_chunk().unwrap(), &b"abcd"[..]);
         offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
-        let unacknowledged = send_queue.take();
+        let unacknowledged = send_queue.pop_chunk();
         assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
         drop(unacknowledged);
         offer(&send_queue, b"ef").unwrap();
@@ -231,15 +231,19 @@ mod tests {
     fn a_large_frame_is_repeated_only_after_it_has_arrived() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         send_queue.open();
-        let offer = |frame| send_queue.offer_large(Bytes::from_static(frame)).unwrap();
+        let offer = |frame| {
+            send_queue
+                .try_push_large(Bytes::from_static(frame))
+                .unwrap()
+        };
         offer(b"one");
-        let unacknowledged = send_queue.take();
+        let unacknowledged = send_queue.pop_chunk();
         offer(b"one");
         offer(b"two");
-        assert_eq!(send_queue.take().unwrap(), &b"two"[..]);
+        assert_eq!(send_queue.pop_chunk().unwrap(), &b"two"[..]);
         drop(unacknowledged);
         offer(b"one");
-        assert_eq!(send_queue.take().unwrap(), &b"one"[..]);
+        assert_eq!(send_queue.pop_chunk().unwrap(), &b"one"[..]);
     }
 
     #[test]
@@ -248,7 +252,7 @@ mod tests {
         send_queue.open();
         offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         send_queue.close();
-        assert_eq!((send_queue.take(), send_queue.pool.used()), (None, 0));
+        assert_eq!((send_queue.pop_chunk(), send_queue.pool.used()), (None, 0));
         assert!(matches!(offer(&send_queue, b"cd"), Err(PushError::Closed)));
     }
 }

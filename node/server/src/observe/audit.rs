@@ -46,14 +46,14 @@ tokio::task_local! {
 }
 
 /// Runs the task of a connection. All that it writes to the audit log gets the address of the other side.
-pub(crate) fn from_address<F: Future>(
+pub(crate) fn with_remote_address<F: Future>(
     address: SocketAddr,
     task: F,
 ) -> impl Future<Output = F::Output> {
     ADDRESS.scope(address, task)
 }
 
-fn address() -> Option<SocketAddr> {
+fn remote_address() -> Option<SocketAddr> {
     ADDRESS.try_with(|address| *address).ok()
 }
 
@@ -117,7 +117,7 @@ impl AuditEntry {
     pub(crate) fn begin(who: &Principal, action: String) -> Self {
         Self {
             who: who.clone(),
-            address: address(),
+            address: remote_address(),
             action,
             outcome: None,
             may_lock_out: false,
@@ -125,14 +125,14 @@ impl AuditEntry {
     }
 
     /// Begins the entry of an admin request. Logs a refusal instead if `access` does not allow the request.
-    pub(crate) fn of_request(
+    pub(crate) fn begin_for_request(
         access: &AccessTable,
         who: &Principal,
         request: &Request,
     ) -> Option<Box<Self>> {
         let right = Right::of(request);
         if let Err(error) = access.check(who, right) {
-            refusal(Some(who), &describe(request), &error.message);
+            log_refusal(Some(who), &describe(request), &error.message);
             return None;
         }
         (right.role == Role::Admin).then(|| {
@@ -147,20 +147,20 @@ impl AuditEntry {
     }
 
     /// Returns the sender's address, if this request may revoke its own sender.
-    pub(crate) fn may_lock_out(&self) -> Option<SocketAddr> {
+    pub(crate) fn self_revoking_sender(&self) -> Option<SocketAddr> {
         self.address.filter(|_| self.may_lock_out)
     }
 
-    pub(crate) fn answered(self, response: &Response) {
+    pub(crate) fn log_response(self, response: &Response) {
         if let Response::Error(error) = response {
-            self.end(Some(&format!("{}: {}", error.code.as_str(), error.message)));
+            self.log_outcome(Some(&format!("{}: {}", error.code.as_str(), error.message)));
         } else {
-            self.end(None);
+            self.log_outcome(None);
         }
     }
 
     /// Logs the action as done, or with its error.
-    pub(crate) fn end(mut self, error: Option<&str>) {
+    pub(crate) fn log_outcome(mut self, error: Option<&str>) {
         self.outcome = Some(error.unwrap_or("ok").to_owned());
     }
 }
@@ -180,7 +180,7 @@ impl Drop for AuditEntry {
 }
 
 /// Counts a refusal. Returns true if it is within its user's allowance.
-fn admits_refusal(who: Option<&Principal>) -> bool {
+fn may_log_refusal(who: Option<&Principal>) -> bool {
     let mut all = ALLOWANCES.lock().unwrap_or_else(PoisonError::into_inner);
     let mut user = who.map(|who| who.name.clone());
     if USERS_MAX <= all.len() && !all.contains_key(&user) {
@@ -218,13 +218,13 @@ pub(crate) fn report_suppressed() {
 }
 
 /// Logs a refusal. `who` is `None` without an authentic credential.
-pub(crate) fn refusal(who: Option<&Principal>, action: &str, why: &str) {
-    if admits_refusal(who) {
+pub(crate) fn log_refusal(who: Option<&Principal>, action: &str, why: &str) {
+    if may_log_refusal(who) {
         tracing::warn!(
             target: TARGET,
             user = who.map(|who| who.name.as_str()),
             credential = who.map(|who| who.credential.to_string()),
-            address = address().map(display),
+            address = remote_address().map(display),
             action = truncate(action),
             outcome = truncate(why),
             "refused"
@@ -233,7 +233,12 @@ pub(crate) fn refusal(who: Option<&Principal>, action: &str, why: &str) {
 }
 
 /// Logs that a credential has lost so many connections from one host. `address` is that of one of them.
-pub(crate) fn access_ended(who: &Principal, address: SocketAddr, connections: usize, why: &str) {
+pub(crate) fn log_access_ended(
+    who: &Principal,
+    address: SocketAddr,
+    connections: usize,
+    why: &str,
+) {
     tracing::info!(
         target: TARGET,
         user = who.name,

@@ -38,7 +38,7 @@ use self::{
     answers::AnswerMetrics,
     background::Background,
     cluster::ClusterMetrics,
-    family::{Label, family, single},
+    family::{Label, register_family, single},
     gossip::GossipMetrics,
     hints::HintMetrics,
     load::Load,
@@ -73,7 +73,7 @@ const OUTCOMES: [&str; 19] = [
 ];
 const CANCELLED: usize = OUTCOMES.len() - 1;
 
-fn outcome(response: &Response) -> usize {
+fn outcome_index(response: &Response) -> usize {
     let word = match response {
         Response::Got(reply) if reply.siblings.is_empty() => "not_found",
         Response::Got(_)
@@ -185,7 +185,7 @@ pub(crate) struct Snapshot {
     pub(crate) hedging: Hedging,
 }
 
-fn latency() -> Histogram {
+fn latency_histogram() -> Histogram {
     // Histogram buckets from 100 us to 13 s, doubling.
     Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
@@ -205,8 +205,8 @@ impl Metrics {
     pub(crate) fn new(name: &str, memory: usize) -> Self {
         let mut registry = Registry::with_prefix("quorate");
         register_constants(&mut registry, name, memory);
-        let served = requests(&mut registry);
-        let syncs = latency();
+        let served = register_request_series(&mut registry);
+        let syncs = latency_histogram();
         registry.register_with_unit(
             "storage_fsync_duration",
             "Duration of synced commits",
@@ -214,7 +214,7 @@ impl Metrics {
             syncs.clone(),
         );
         let help = "Replicas repaired by reads";
-        let repairs = family::<Counter>(&mut registry, "read_repairs", help);
+        let repairs = register_family::<Counter>(&mut registry, "read_repairs", help);
         let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
         let repair_counters = [kind("async"), kind("sync")];
         let answers = AnswerMetrics::new(&mut registry);
@@ -262,28 +262,28 @@ impl Metrics {
                 "peer_messages_unknown",
                 "Messages that could not be decoded",
             ),
-            refusals: family(&mut registry, "refusals", "Requests refused, by limit"),
-            dropped: family(
+            refusals: register_family(&mut registry, "refusals", "Requests refused, by limit"),
+            dropped: register_family(
                 &mut registry,
                 "peer_messages_dropped",
                 "Messages to peers not sent, by class",
             ),
-            agreement: family(
+            agreement: register_family(
                 &mut registry,
                 "strong_rounds",
                 "Steps of the agreement on strong keys",
             ),
-            http: family(
+            http: register_family(
                 &mut registry,
                 "http_responses",
                 "Answers over HTTP, by class of status",
             ),
-            connections: family(
+            connections: register_family(
                 &mut registry,
                 "connections",
                 "Open connections to this node",
             ),
-            connections_max: family(
+            connections_max: register_family(
                 &mut registry,
                 "connections_max",
                 "The limit of open connections",
@@ -294,7 +294,7 @@ impl Metrics {
                 "requests_inflight",
                 "Requests without an answer yet",
             ),
-            members: family(&mut registry, "members", "Members by state, as seen here"),
+            members: register_family(&mut registry, "members", "Members by state, as seen here"),
             out_of_reach: single(
                 &mut registry,
                 "members_unreachable",
@@ -319,51 +319,52 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn served(&self, op: Op, response: &Response, took: Duration) {
-        self.count(op, outcome(response), took);
+    pub(crate) fn count_served(&self, op: Op, response: &Response, took: Duration) {
+        self.count_request(op, outcome_index(response), took);
         if op != Op::Admin {
             self.answers.observe(response);
         }
-        self.load.count(op, response, took);
+        self.load.count_request(op, response, took);
     }
 
     /// Counts a request that its client cancelled, whatever its outcome.
-    pub(crate) fn cancelled(&self, op: Op, took: Duration) {
-        self.count(op, CANCELLED, took);
+    pub(crate) fn count_cancelled(&self, op: Op, took: Duration) {
+        self.count_request(op, CANCELLED, took);
     }
 
-    fn count(&self, op: Op, outcome: usize, took: Duration) {
+    fn count_request(&self, op: Op, outcome: usize, took: Duration) {
         let series = &self.served[op as usize][outcome];
         series.total.inc();
         series.duration.observe(took.as_secs_f64());
     }
 
-    pub(crate) fn repaired(&self, blocking: bool) {
+    pub(crate) fn count_read_repair(&self, blocking: bool) {
         self.repairs[usize::from(blocking)].inc();
     }
 
     /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
-    pub(crate) fn refused(&self, limit: Limit) {
-        self.limit_reached(limit);
+    pub(crate) fn count_refused(&self, limit: Limit) {
+        self.count_limit_reached(limit);
         self.load.count_error(ErrorCode::Overloaded);
     }
 
-    /// Counts only the limit. If a client gets an error for it, [`served`](Self::served) counts that.
-    pub(crate) fn limit_reached(&self, limit: Limit) {
+    /// Counts only the limit. If a client gets an error for it,
+    /// [`count_served`](Self::count_served) counts that.
+    pub(crate) fn count_limit_reached(&self, limit: Limit) {
         self.refusals
             .get_or_create(&[("limit", limit.as_str())])
             .inc();
     }
 
-    pub(crate) fn dropped(&self, class: &'static str) {
+    pub(crate) fn count_dropped_message(&self, class: &'static str) {
         self.dropped.get_or_create(&[("class", class)]).inc();
     }
 
-    pub(crate) fn agreement(&self, step: &'static str) {
+    pub(crate) fn count_agreement_step(&self, step: &'static str) {
         self.agreement.get_or_create(&[("step", step)]).inc();
     }
 
-    pub(crate) fn http_response(&self, status: u16) {
+    pub(crate) fn count_http_response(&self, status: u16) {
         let class = match status {
             ..300 => "2xx",
             300..400 => "3xx",
@@ -373,7 +374,7 @@ impl Metrics {
         self.http.get_or_create(&[("class", class)]).inc();
     }
 
-    pub(crate) fn show_connections(&self, connections: &Connections) {
+    pub(crate) fn set_connection_gauges(&self, connections: &Connections) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         for (port, name) in [
             (Port::Http, "http"),
@@ -383,10 +384,10 @@ impl Metrics {
             let label = [("port", name)];
             self.connections
                 .get_or_create(&label)
-                .set(gauge(connections.served(port)));
+                .set(gauge(connections.authenticated_count(port)));
             self.connections_max
                 .get_or_create(&label)
-                .set(gauge(connections.limits.of(port)));
+                .set(gauge(connections.limits.max_for_port(port)));
         }
     }
 
@@ -401,15 +402,15 @@ impl Metrics {
                 .set(gauge(count));
         }
         self.out_of_reach.set(gauge(now.out_of_reach));
-        self.background.show_share(now.share);
-        self.background.show_repaired(now.repaired);
-        self.background.show_spent(&now.spent);
+        self.background.set_time_share_gauge(now.share);
+        self.background.set_repaired_gauge(now.repaired);
+        self.background.update_job_times(&now.spent);
         self.background
-            .show_tombstones(now.tombstones.0, now.tombstones.1);
+            .set_tombstone_gauges(now.tombstones.0, now.tombstones.1);
         let (log_bytes, oldest_ms) = now.logs;
         self.background
-            .show_feeds(log_bytes, oldest_ms, now.waiters);
-        self.reads.show(&now.hedging);
+            .set_feed_gauges(log_bytes, oldest_ms, now.waiters);
+        self.reads.update_hedge_counters(&now.hedging);
         self.busy
             .inner()
             .store(now.busy.as_secs_f64().to_bits(), Ordering::Relaxed);
@@ -426,9 +427,9 @@ impl Metrics {
 }
 
 /// Registers the request metrics for each pair of operation and outcome.
-fn requests(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
+fn register_request_series(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
-    let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency);
+    let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency_histogram);
     let series = array::from_fn(|op| {
         array::from_fn(|outcome| {
             let labels = RequestLabels {
@@ -460,11 +461,11 @@ mod tests {
     fn served_requests_are_counted_by_op_and_outcome() {
         let metrics = Metrics::new("n1", 1 << 30);
         let took = Duration::from_millis(1);
-        metrics.served(Op::Get, &Response::Got(GetReply::default()), took);
+        metrics.count_served(Op::Get, &Response::Got(GetReply::default()), took);
         let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");
-        metrics.served(Op::Put, &Response::Error(error), took);
-        metrics.cancelled(Op::Get, took);
-        metrics.refused(Limit::RequestsInFlight);
+        metrics.count_served(Op::Put, &Response::Error(error), took);
+        metrics.count_cancelled(Op::Get, took);
+        metrics.count_refused(Limit::RequestsInFlight);
         let text = metrics.encode(&Snapshot {
             in_flight: 3,
             epoch: 4,
@@ -508,7 +509,7 @@ mod tests {
             ErrorCode::Denied,
         ] {
             let response = Response::Error(ErrorBody::new(code, ""));
-            assert_eq!(OUTCOMES[outcome(&response)], code.as_str());
+            assert_eq!(OUTCOMES[outcome_index(&response)], code.as_str());
         }
     }
 }

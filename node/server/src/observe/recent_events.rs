@@ -32,7 +32,7 @@ pub(crate) struct RecentEvent {
 /// The recent events of one node.
 #[derive(Debug)]
 pub(crate) struct RecentEvents {
-    /// The entries, by their [`identity`].
+    /// The entries, by their [`dedup_key`].
     kept: Mutex<LruCache<String, RecentEvent>>,
     /// Publishes the sequence number of the newest event, to wake the clients that stream events.
     newest: watch::Sender<u64>,
@@ -46,7 +46,7 @@ pub(crate) struct Names<'a> {
 
 impl Names<'_> {
     /// Returns the JSON of an event about one key.
-    fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
+    fn key_event_json(&self, kind: &str, key: &RecordKey) -> Value {
         let bucket = (self.bucket)(key.bucket);
         let (key, sort) = key.parts();
         let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
@@ -78,7 +78,7 @@ impl RecentEvents {
         };
         let mut kept = self.kept.lock().expect("a panic ends the process");
         let number = *self.newest.borrow() + 1;
-        let identity = identity(&json);
+        let identity = dedup_key(&json);
         let earlier = kept.pop(&identity);
         let times = earlier.and_then(|entry| entry.json["times"].as_u64());
         json["times"] = json!(times.unwrap_or(0) + 1);
@@ -110,7 +110,7 @@ impl RecentEvents {
 }
 
 /// Returns what all repetitions of an event have in common: everything but their `count`.
-fn identity(json: &Value) -> String {
+fn dedup_key(json: &Value) -> String {
     let mut common = json.clone();
     common["count"] = Value::Null;
     common.to_string()
@@ -131,18 +131,18 @@ fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
             };
             json!({ "kind": "membership", "node": name(update.node), "state": state })
         }
-        Event::CorruptRecord { key } => names.of_key("corrupt_record", key),
+        Event::CorruptRecord { key } => names.key_event_json("corrupt_record", key),
         Event::EqualDotsDiffer { key, from } => {
-            let mut json = names.of_key("equal_dots_differ", key);
+            let mut json = names.key_event_json("equal_dots_differ", key);
             json["node"] = json!(name(*from));
             json
         }
         Event::DamagedMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }
-        Event::ManyItems { key } => names.of_key("many_items", key),
+        Event::ManyItems { key } => names.key_event_json("many_items", key),
         Event::ManySiblings { key, count } => {
-            let mut json = names.of_key("many_siblings", key);
+            let mut json = names.key_event_json("many_siblings", key);
             json["count"] = json!(count);
             json
         }

@@ -36,7 +36,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::warn!(from = name(*from), "a record arrived damaged");
         }
         Event::ReadRepair { replica, blocking } => {
-            metrics.repaired(*blocking);
+            metrics.count_read_repair(*blocking);
             tracing::debug!(replica = name(*replica), blocking, "read repair");
         }
         Event::ManySiblings { key, count } => {
@@ -45,7 +45,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
-            metrics.limit_reached(*limit);
+            metrics.count_limit_reached(*limit);
             tracing::debug!(%limit, "refused");
         }
         Event::ClocksCorrected { ahead_ms } => {
@@ -67,8 +67,10 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             examined,
             read,
             found,
-        } => metrics.reads.queried([*examined, *read, *found]),
-        Event::Agreement { step } => metrics.agreement(step.as_str()),
+        } => metrics
+            .reads
+            .count_query_records([*examined, *read, *found]),
+        Event::Agreement { step } => metrics.count_agreement_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
             report_hint(event, name, metrics);
         }
@@ -133,7 +135,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         } => {
             metrics
                 .background
-                .compared(*agreed, *moved_keys, *moved_bytes);
+                .count_tree_comparison(*agreed, *moved_keys, *moved_bytes);
             let peer = name(*peer);
             tracing::debug!(peer, agreed, moved_keys, moved_bytes, "compared");
         }
@@ -154,7 +156,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             );
         }
         Event::TreeCorrected { leaves } => {
-            metrics.background.corrected(*leaves);
+            metrics.background.count_tree_corrections(*leaves);
             tracing::warn!(
                 leaves,
                 "the Merkle tree did not match the stored records; it is corrected"
@@ -165,7 +167,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             bytes,
             damaged,
         } => {
-            metrics.background.scrubbed(*records, *bytes);
+            metrics.background.count_scrub_pass(*records, *bytes);
             if *damaged > 0 {
                 tracing::warn!(records, bytes, damaged, "scrubbed, and found damage");
             } else {
@@ -183,17 +185,17 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
 fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::FallbackUsed { owner, holder } => {
-            metrics.hints.stored();
+            metrics.hints.count_stored();
             let owner = name(*owner);
             let holder = name(*holder);
             tracing::debug!(owner, holder, "a fallback keeps a hint");
         }
         Event::HintDelivered { owner } => {
-            metrics.hints.replayed(true);
+            metrics.hints.count_replayed(true);
             tracing::debug!(owner = name(*owner), "a hint was delivered");
         }
         Event::HintLost { owner } => {
-            metrics.hints.replayed(false);
+            metrics.hints.count_replayed(false);
             tracing::warn!(owner = name(*owner), "a hint could not be read");
         }
         _ => {}
@@ -239,7 +241,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
 fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::Collected { gone, key, .. } => {
-            metrics.background.collected(*gone);
+            metrics.background.count_gc_key(*gone);
             tracing::debug!(
                 key = fingerprint(&key.key),
                 gone,
@@ -247,7 +249,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
             );
         }
         Event::DroppedRemoved { records } => {
-            metrics.background.dropped(*records);
+            metrics.background.count_dropped_records(*records);
             tracing::info!(records, "removed records of dropped buckets");
         }
         Event::GcBlocked { node, why } => {

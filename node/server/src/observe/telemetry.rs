@@ -80,7 +80,7 @@ struct Period {
 
 impl Period {
     /// Counts a log line. Returns true if the line is within this period's limit.
-    fn admits(&mut self, now: Instant) -> bool {
+    fn admit_log_line(&mut self, now: Instant) -> bool {
         if self.began + REPEATS_PERIOD <= now {
             LOST.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
             self.began = now;
@@ -107,7 +107,7 @@ impl<S: Subscriber> Layer<S> for Repeats {
                 began: now,
                 lines: 0,
             })
-            .admits(now)
+            .admit_log_line(now)
     }
 }
 
@@ -117,7 +117,7 @@ pub fn init(usual: &str) {
     let (writer, entries) = sync_channel(LINES_MAX);
     let started = thread::Builder::new()
         .name("log".to_owned())
-        .spawn(move || write(&entries, &mut io::stderr()));
+        .spawn(move || run_log_writer(&entries, &mut io::stderr()));
     if started.is_err() || WRITER.set(writer).is_err() {
         return;
     }
@@ -147,7 +147,7 @@ pub fn init(usual: &str) {
     };
 }
 
-fn write(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
+fn run_log_writer(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
     while let Ok(entry) = entries.recv() {
         match entry {
             LogItem::Line(line) if out.write_all(&line).is_ok() => {
@@ -243,7 +243,7 @@ mod tests {
             began,
             lines: REPEATS_MAX,
         };
-        assert!(!full.admits(began) && full.admits(began + REPEATS_PERIOD));
+        assert!(!full.admit_log_line(began) && full.admit_log_line(began + REPEATS_PERIOD));
     }
 
     #[test]
@@ -254,7 +254,7 @@ mod tests {
         }
         drop(writer);
         let mut out = Broken(2, Vec::new());
-        write(&entries, &mut out);
+        run_log_writer(&entries, &mut out);
         assert_eq!(out.1, b"three\n");
     }
 }

@@ -36,7 +36,7 @@ impl Clock {
     }
 
     /// Converts an instant of the node's clock to a tokio instant, for timers.
-    pub(crate) fn timer(self, instant: Instant) -> tokio::time::Instant {
+    pub(crate) fn to_tokio_instant(self, instant: Instant) -> tokio::time::Instant {
         (self.start + instant.since(Instant::START)).into()
     }
 }

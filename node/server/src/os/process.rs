@@ -18,7 +18,7 @@ const TICKS: u64 = 100;
 
 /// Raises the limit of open files to its hard limit, and returns it. Fails if that is too low,
 /// because the store cannot continue if it cannot open one of its tables.
-pub(crate) fn raise_open_files() -> Result<u64, ServeError> {
+pub(crate) fn raise_open_file_limit() -> Result<u64, ServeError> {
     let limits = getrlimit(Resource::RLIMIT_NOFILE);
     let (soft, hard) = limits.map_err(|error| ServeError::Start(error.into()))?;
     let raised = soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
@@ -31,16 +31,16 @@ pub(crate) fn raise_open_files() -> Result<u64, ServeError> {
 }
 
 /// The metrics in the text format of Prometheus.
-pub(crate) fn text() -> String {
+pub(crate) fn metrics_text() -> String {
     let files = fs::read_dir("/proc/self/fd").map(Iterator::count);
     let mut out = String::new();
     if let Some((user, system)) = cpu_times() {
         let value = format!("{:.2}", (user + system).as_secs_f64());
-        sample(&mut out, "process_cpu_seconds", "counter", "_total", &value);
+        write_metric(&mut out, "process_cpu_seconds", "counter", "_total", &value);
     }
-    if let Some(bytes) = resident() {
+    if let Some(bytes) = resident_memory() {
         let value = bytes.to_string();
-        sample(
+        write_metric(
             &mut out,
             "process_resident_memory_bytes",
             "gauge",
@@ -49,7 +49,7 @@ pub(crate) fn text() -> String {
         );
     }
     if let Ok(files) = files {
-        sample(
+        write_metric(
             &mut out,
             "process_open_fds",
             "gauge",
@@ -60,7 +60,7 @@ pub(crate) fn text() -> String {
     out
 }
 
-fn sample(out: &mut String, name: &str, kind: &str, suffix: &str, value: &str) {
+fn write_metric(out: &mut String, name: &str, kind: &str, suffix: &str, value: &str) {
     let _ = writeln!(out, "# TYPE {name} {kind}\n{name}{suffix} {value}");
 }
 
@@ -82,11 +82,11 @@ fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
 }
 
 /// The resident memory of this process, in bytes.
-pub(crate) fn resident() -> Option<usize> {
-    resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
+pub(crate) fn resident_memory() -> Option<usize> {
+    parse_resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
 }
 
-fn resident_bytes(status: &str) -> Option<usize> {
+fn parse_resident_bytes(status: &str) -> Option<usize> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -103,11 +103,14 @@ mod tests {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
         assert_eq!(cpu_ticks(stat), Some((12, 30)));
         assert_eq!(cpu_ticks(""), None);
-        assert_eq!(resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
+        assert_eq!(
+            parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"),
+            Some(12_288)
+        );
     }
 
     #[test]
     fn all_three_are_known_here() {
-        assert_eq!(text().matches("# TYPE").count(), 3);
+        assert_eq!(metrics_text().matches("# TYPE").count(), 3);
     }
 }

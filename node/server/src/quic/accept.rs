@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    intake::{Intake, set_window},
+    intake::{Intake, set_receive_window},
     join,
 };
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
     memory::{budget::MemoryBudget, pool::BytePool},
     net::{
         codec::ANSWER_PARTS,
-        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
+        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
         send_queue::{SendQueue, SendQueueError},
     },
     observe::audit,
@@ -112,28 +112,30 @@ impl QuicAcceptor {
             };
             let connections = &self.host.connections;
             // This comes first, so that forged addresses neither fill the port nor evict anybody.
-            let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated(Port::Quic);
+            let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated_count(Port::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
                 continue;
             }
-            if !connections.make_handshake(incoming.remote_address()) {
-                self.host.metrics.limit_reached(Limit::Connections);
+            if !connections.make_room_for_handshake(incoming.remote_address()) {
+                self.host.metrics.count_limit_reached(Limit::Connections);
                 // A refusal would be final. After silence, a client sends its packet again.
                 incoming.ignore();
                 continue;
             }
             let registration = connections.admit(Port::Quic, incoming.remote_address());
             let acceptor = self.clone();
-            self.tasks
-                .spawn(audit::from_address(incoming.remote_address(), async move {
-                    Box::pin(acceptor.handle(incoming, &registration)).await;
-                }));
+            self.tasks.spawn(audit::with_remote_address(
+                incoming.remote_address(),
+                async move {
+                    Box::pin(acceptor.on_incoming(incoming, &registration)).await;
+                },
+            ));
         }
     }
 
-    async fn handle(self, incoming: Incoming, registration: &Registration) {
+    async fn on_incoming(self, incoming: Incoming, registration: &Registration) {
         let address = incoming.remote_address();
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming));
         let Some(connected) = registration
@@ -163,7 +165,7 @@ impl QuicAcceptor {
             Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(refusal) => {
-                audit::refusal(
+                audit::log_refusal(
                     user.as_ref().map(|user| &user.principal),
                     "connect",
                     &refusal.to_string(),
@@ -182,14 +184,17 @@ impl QuicAcceptor {
     ) -> Result<(), AcceptError> {
         let check = || {
             self.host.check_user(user).inspect_err(|why| {
-                connection.close(code(close::ACCESS_ENDED), why.to_string().as_bytes());
+                connection.close(
+                    quic_close_code(close::ACCESS_ENDED),
+                    why.to_string().as_bytes(),
+                );
             })
         };
         check()?;
         let served = async {
             match alpn {
-                Alpn::Peer => self.peer(connection, user, registration).await,
-                Alpn::Client => self.client(connection, user, registration).await,
+                Alpn::Peer => self.serve_peer(connection, user, registration).await,
+                Alpn::Client => self.serve_client(connection, user, registration).await,
             }
         };
         let outcome = registration
@@ -201,7 +206,7 @@ impl QuicAcceptor {
         }
         if outcome.is_none() && check().is_ok() {
             connection.close(
-                code(close::REPLACED),
+                quic_close_code(close::REPLACED),
                 b"the node needs this connection for another user",
             );
         }
@@ -219,13 +224,13 @@ impl QuicAcceptor {
                 Ok((connection, user, alpn))
             }
             Err(error) => {
-                connection.close(code(close::ROLE), error.to_string().as_bytes());
+                connection.close(quic_close_code(close::ROLE), error.to_string().as_bytes());
                 Err(error.into())
             }
         }
     }
 
-    async fn hello(
+    async fn accept_hello(
         &self,
         connection: &Connection,
     ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
@@ -243,30 +248,33 @@ impl QuicAcceptor {
             .await
             .unwrap_or(Err(AcceptError::Silent));
         if let Err(refusal) = &greeted {
-            connection.close(code(close::HELLO), refusal.to_string().as_bytes());
+            connection.close(
+                quic_close_code(close::HELLO),
+                refusal.to_string().as_bytes(),
+            );
         }
         greeted
     }
 
-    async fn peer(
+    async fn serve_peer(
         &self,
         connection: &Connection,
         user: &Arc<User>,
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&user.principal.name);
-        let (hello, (send, control)) = self.hello(connection).await?;
+        let (hello, (send, control)) = self.accept_hello(connection).await?;
         if hello.joins {
-            let answer = join::answer(&self.host, &user.principal, send, control);
+            let answer = join::on_join_request(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
-        let link = self.host.link(id);
+        let link = self.host.link_to(id);
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
         else {
-            connection.close(code(close::ROLE), b"not a member of the cluster");
+            connection.close(quic_close_code(close::ROLE), b"not a member of the cluster");
             // A joining node dials every second until it is staged. The audit log has its requests to join.
-            if self.host.is_applicant(id) {
+            if self.host.is_pending_member(id) {
                 return Ok(());
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
@@ -277,8 +285,8 @@ impl QuicAcceptor {
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         link.reconnect_now();
         registration.authenticate(user.clone())?;
-        let peers = self.host.connections.members();
-        set_window(connection, self.host.buffers.budget.peer_window(peers));
+        let peers = self.host.connections.peer_count();
+        set_receive_window(connection, self.host.buffers.budget.peer_window(peers));
         self.spawn_peer_stream(connection, id, control);
         let mut until_removed = std::pin::pin!(self.host.until_removed(id));
         loop {
@@ -286,11 +294,11 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 () = &mut until_removed => {
-                    connection.close(code(close::ROLE), b"not a member of the cluster");
+                    connection.close(quic_close_code(close::ROLE), b"not a member of the cluster");
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
-                    Ok(datagram) => self.datagram(id, datagram),
+                    Ok(datagram) => self.on_datagram(id, datagram),
                     Err(_) => break,
                 },
                 stream = connection.accept_uni() => match stream {
@@ -302,18 +310,18 @@ impl QuicAcceptor {
         Ok(())
     }
 
-    fn datagram(&self, from: NodeId, datagram: Bytes) {
+    fn on_datagram(&self, from: NodeId, datagram: Bytes) {
         let mut reader = FrameReader::new();
         reader.feed(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
-            self.host.messages([frame], from);
+            self.host.on_peer_messages([frame], from);
         }
     }
 
     fn spawn_peer_stream(&self, connection: &Connection, from: NodeId, mut send_queue: Frames) {
         let host = self.host.clone();
         let connection = connection.clone();
-        send_queue.allow_messages();
+        send_queue.allow_peer_frame_size();
         self.tasks.spawn(async move {
             let mut frames = Vec::new();
             let ended = loop {
@@ -322,13 +330,13 @@ impl QuicAcceptor {
                     Ok(false) => break None,
                     Err(error) => break Some(error),
                 }
-                host.messages(frames.drain(..), from);
+                host.on_peer_messages(frames.drain(..), from);
             };
             close_if_garbage(&connection, ended);
         });
     }
 
-    async fn client(
+    async fn serve_client(
         &self,
         connection: &Connection,
         user: &Arc<User>,
@@ -338,10 +346,10 @@ impl QuicAcceptor {
         registration
             .authenticate(user.clone())
             .inspect_err(|full| {
-                self.host.metrics.refused(Limit::Connections);
-                connection.close(code(close::HELLO), full.to_string().as_bytes());
+                self.host.metrics.count_refused(Limit::Connections);
+                connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
-        let (_, (send, frames)) = self.hello(connection).await?;
+        let (_, (send, frames)) = self.accept_hello(connection).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -349,7 +357,7 @@ impl QuicAcceptor {
             .buffers
             .answers
             .of(&principal.name)
-            .part(ANSWER_PARTS);
+            .sub_pool(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
             self.spawn_client_stream(connection, &principal, &pool, &arriving, send, frames)
@@ -393,7 +401,7 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 error = writer.write_to(&mut send) => if matches!(error, SendQueueError::Stalled) {
-                    gone.close(code(close::PROTOCOL), b"answers are not read");
+                    gone.close(quic_close_code(close::PROTOCOL), b"answers are not read");
                 },
                 _ = gone.closed() => {}
             }
@@ -409,9 +417,10 @@ impl QuicAcceptor {
         };
         let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
-            let window = || budget.client_window(intake.host.connections.served(Port::Quic));
+            let window =
+                || budget.client_window(intake.host.connections.authenticated_count(Port::Quic));
             let address = intake.connection.remote_address();
-            let ended = audit::from_address(address, intake.run(requests, window)).await;
+            let ended = audit::with_remote_address(address, intake.run(requests, window)).await;
             close_if_garbage(&intake.connection, ended.err());
         });
         send_queue
@@ -424,7 +433,10 @@ fn close_if_garbage(connection: &Connection, ended: Option<ReceiveError>) {
         Some(error @ (ReceiveError::Frame(_) | ReceiveError::Torn | ReceiveError::Stalled)) => {
             let address = connection.remote_address();
             tracing::info!(%address, %error, "connection closed: invalid frames");
-            connection.close(code(close::PROTOCOL), error.to_string().as_bytes());
+            connection.close(
+                quic_close_code(close::PROTOCOL),
+                error.to_string().as_bytes(),
+            );
         }
         Some(ReceiveError::Read(_)) | None => {}
     }

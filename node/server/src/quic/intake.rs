@@ -16,8 +16,8 @@ use crate::{
         pool::{ByteLease, BytePool, SMALL_BYTES},
     },
     net::{
-        buffers::{MEMORY_WAIT, no_memory},
-        codec::{ClientBatch, answer, cancelled, decode_request, remove_cancelled},
+        buffers::{MEMORY_WAIT, refuse_for_memory},
+        codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
         frames::{ARRIVAL_TIMEOUT, Arrived, Frames, ReceiveError},
         send_queue::SendQueue,
     },
@@ -52,7 +52,7 @@ impl Intake {
         loop {
             let window = window();
             if std::mem::replace(&mut granted, window) != window {
-                set_window(&self.connection, window);
+                set_receive_window(&self.connection, window);
             }
             let arrived = stream.receive_up_to(SMALL_BYTES, &mut frames).await?;
             let mut large = None;
@@ -84,7 +84,8 @@ impl Intake {
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
                     return Ok(());
                 }
-                self.start_some(&mut frames, large.take(), deadline).await;
+                self.reserve_and_start(&mut frames, large.take(), deadline)
+                    .await;
             }
             // An idle connection keeps no large buffer.
             frames.shrink_to(64);
@@ -93,7 +94,7 @@ impl Intake {
 
     /// Waits for the memory of the first requests in `frames`, and starts them. Refuses them at the
     /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
-    async fn start_some(
+    async fn reserve_and_start(
         &self,
         frames: &mut Vec<Frame>,
         large: Option<ByteLease>,
@@ -112,14 +113,14 @@ impl Intake {
             if frame.kind != kind::CANCEL
                 && let Some(request) = decode_request(frame, &self.answers)
             {
-                read += buffers.sizes.expect(&request);
+                read += buffers.sizes.estimate(&request);
                 requests.push((frame.id, request));
             }
             if large.is_some() || BATCH_BYTES <= written + read {
                 break;
             }
         }
-        let cancelled = cancelled(&frames[..count]);
+        let cancelled = cancel_positions(&frames[..count]);
         frames.drain(..count);
         let mut limit = Limit::AnswerBytes;
         let reserve = async {
@@ -140,16 +141,18 @@ impl Intake {
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
             // The requests of operators pass even if there is no memory.
-            let is_data = |(_, request): &mut (u64, _)| BucketSlot::of(request).is_some();
+            let is_data = |(_, request): &mut (u64, _)| BucketSlot::for_request(request).is_some();
             for (id, request) in requests.extract_if(.., is_data) {
-                buffers.sizes.lower(BucketSlot::of(&request));
+                buffers
+                    .sizes
+                    .lower_estimates(BucketSlot::for_request(&request));
                 self.refuse(id, limit);
             }
         }
         let send_queue = self.answers.clone();
         let batch = Arc::new(ClientBatch { send_queue, leases });
         self.host
-            .requests(requests, &cancelled, &batch, &self.principal);
+            .on_client_requests(requests, &cancelled, &batch, &self.principal);
     }
 
     /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
@@ -167,9 +170,12 @@ impl Intake {
         // This stands for the bytes that came with the header.
         let mut arrived = SMALL_BYTES;
         while frames.is_empty() {
-            if timeout(MEMORY_WAIT, lease.cover(arrived.min(length), length))
-                .await
-                .is_err()
+            if timeout(
+                MEMORY_WAIT,
+                lease.grow_to_cover(arrived.min(length), length),
+            )
+            .await
+            .is_err()
             {
                 return Ok(None);
             }
@@ -180,12 +186,12 @@ impl Intake {
     }
 
     fn refuse(&self, id: u64, limit: Limit) {
-        let error = no_memory(limit, &self.host.metrics);
-        answer(&self.answers, id, &Response::Error(error));
+        let error = refuse_for_memory(limit, &self.host.metrics);
+        send_response(&self.answers, id, &Response::Error(error));
     }
 }
 
 /// Sets how many bytes the other side may send that this node has not read yet.
-pub(crate) fn set_window(connection: &Connection, bytes: usize) {
+pub(crate) fn set_receive_window(connection: &Connection, bytes: usize) {
     connection.set_receive_window(VarInt::try_from(bytes).unwrap_or(VarInt::MAX));
 }

@@ -28,7 +28,7 @@ use crate::{
     config::error::ServeError,
     dev::cut::Cut,
     host::Host,
-    net::frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    net::frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
     observe::audit::{self, AuditEntry},
 };
 
@@ -80,7 +80,7 @@ impl AskError {
             Self::Tls(_)
             | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Disagree(_)) => true,
             Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
-                is_of_certificates(error)
+                is_certificate_error(error)
             }
             Self::Start(_)
             | Self::Connect(_)
@@ -94,7 +94,7 @@ impl AskError {
 
 /// Returns true if either side has refused the other's certificate. TLS alerts are transport errors
 /// with these numbers (RFC 9001, section 4.8).
-fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
+fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => u64::from(error.code),
         quinn::ConnectionError::ConnectionClosed(close) => u64::from(close.error_code),
@@ -111,7 +111,7 @@ fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
 impl Joiner {
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
-    pub(crate) fn ask_all(&self, member: bool) -> Result<Welcome, ServeError> {
+    pub(crate) fn join_via_any_member(&self, member: bool) -> Result<Welcome, ServeError> {
         if self.seed_addresses.is_empty() {
             let problems = Vec::new();
             return Err(ServeError::NotJoined { problems });
@@ -123,7 +123,7 @@ impl Joiner {
             loop {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
-                    match self.ask(address).await {
+                    match self.request_join(address).await {
                         Ok((_, welcome)) => return Ok(welcome),
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
@@ -149,17 +149,17 @@ impl Joiner {
     }
 
     /// Returns who has answered at `address`, and its answer.
-    async fn ask(&self, address: &str) -> Result<(User, Welcome), AskError> {
-        let asked = Box::pin(self.exchange(address));
+    async fn request_join(&self, address: &str) -> Result<(User, Welcome), AskError> {
+        let asked = Box::pin(self.exchange_join_frames(address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or(Err(AskError::Silent))
     }
 
-    async fn exchange(&self, address: &str) -> Result<(User, Welcome), AskError> {
+    async fn exchange_join_frames(&self, address: &str) -> Result<(User, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
-            && cut.separates(address)
+            && cut.is_cut_off_from(address)
         {
             return std::future::pending().await;
         }
@@ -173,9 +173,9 @@ impl Joiner {
         let mut hello = Hello::new(cluster, &self.me.name, 0);
         hello.joins = true;
         frames.send_hello(&mut send, &hello, cluster).await?;
-        write(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
-        let answer = frames.one().await?;
-        connection.close(code(close::SHUTDOWN), b"answered");
+        write_frame(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
+        let answer = frames.receive_one().await?;
+        connection.close(quic_close_code(close::SHUTDOWN), b"answered");
         endpoint.wait_idle().await;
         match answer.kind {
             kind::WELCOME => Ok((member, decode_body(&answer.body)?)),
@@ -198,7 +198,10 @@ impl Joiner {
             if ended.run_until_cancelled(rest).await.is_none() {
                 return;
             }
-            if !host.awaits_partitions() && host.reaches_anybody() && host.is_reached() {
+            if !host.awaits_partitions()
+                && host.has_outbound_connection()
+                && host.has_inbound_connection()
+            {
                 continue;
             }
             if host.is_barred() {
@@ -207,9 +210,9 @@ impl Joiner {
             }
             // The certificates may have been reloaded since the start.
             self.credentials = host.credentials();
-            match self.ask(address).await {
+            match self.request_join(address).await {
                 Ok((from, welcome)) => match host.check_user(&from) {
-                    Ok(()) => host.receive_welcome(NodeId::of_name(&from.principal.name), &welcome),
+                    Ok(()) => host.on_join_reply(NodeId::of_name(&from.principal.name), &welcome),
                     Err(error) => {
                         tracing::warn!(%address, %error, "the answer to a join is ignored");
                     }
@@ -223,14 +226,14 @@ impl Joiner {
 }
 
 /// Answers a node that wants to join. `applicant` is from that node's certificate.
-pub(crate) async fn answer(
+pub(crate) async fn on_join_request(
     host: &Host,
     applicant: &Principal,
     mut send: SendStream,
     mut frames: Frames,
 ) -> Result<(), HandshakeError> {
     let name = applicant.name.as_str();
-    let question = frames.one().await?;
+    let question = frames.receive_one().await?;
     if question.kind != kind::JOIN {
         return Err(HandshakeError::NoHello);
     }
@@ -240,7 +243,7 @@ pub(crate) async fn answer(
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let answer = member.and_then(|member| {
         if member.name == name {
-            host.welcome(&member)
+            host.on_join_request(&member)
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);
             Err(ErrorBody::new(ErrorCode::Denied, text))
@@ -248,11 +251,11 @@ pub(crate) async fn answer(
     });
     match answer {
         Ok(welcome) => {
-            AuditEntry::begin(applicant, "ask to join".to_owned()).end(None);
-            write(&mut send, kind::WELCOME, &welcome).await?;
+            AuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
+            write_frame(&mut send, kind::WELCOME, &welcome).await?;
         }
         Err(error) => {
-            audit::refusal(Some(applicant), "ask to join", &error.message);
+            audit::log_refusal(Some(applicant), "ask to join", &error.message);
             let mut out = BytesMut::new();
             if Response::Error(error)
                 .append_to(&mut out, question.id)
@@ -268,7 +271,7 @@ pub(crate) async fn answer(
     Ok(())
 }
 
-async fn write<T: serde::Serialize>(
+async fn write_frame<T: serde::Serialize>(
     send: &mut SendStream,
     kind: u16,
     body: &T,

@@ -68,7 +68,7 @@ const ENCODINGS: [&str; 5] = [
 ];
 
 /// Answers `PING`. `database` is `None` outside the user's grant, so the answer tells nothing of its bucket.
-pub(super) fn ping(
+pub(super) fn on_ping(
     frontend: &RedisFrontend,
     database: Option<u32>,
     rest: &[Bytes],
@@ -78,12 +78,12 @@ pub(super) fn ping(
         [text] => Reply::Bulk(text.clone()),
         _ => return Err(Reply::wrong_number("ping")),
     };
-    frontend.readiness.check(database).map(|()| reply)
+    frontend.readiness.check_database(database).map(|()| reply)
 }
 
 /// Answers `TIME` with the cluster's time: seconds and microseconds.
-pub(super) fn time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
-    let now_ms = frontend.host.time_ms().ok_or_else(no_time)?;
+pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
+    let now_ms = frontend.host.cluster_time_ms().ok_or_else(no_time)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
     Ok(Reply::Array(
         parts.map(|part| Reply::text(part.to_string())).into(),
@@ -91,7 +91,7 @@ pub(super) fn time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
 }
 
 /// Answers `FUNCTION`. No functions are stored, so flushing them succeeds.
-pub(super) fn function(rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_function(rest: &[Bytes]) -> Result<Reply, Reply> {
     if rest[0].eq_ignore_ascii_case(b"flush") {
         return Ok(Reply::OK);
     }
@@ -99,7 +99,7 @@ pub(super) fn function(rest: &[Bytes]) -> Result<Reply, Reply> {
 }
 
 /// The answer to `HELLO`.
-pub(super) fn greeting(client: &ClientState) -> Reply {
+pub(super) fn hello_reply(client: &ClientState) -> Reply {
     let id = i64::try_from(client.id).unwrap_or(i64::MAX);
     let pair = |name: &str, value| (Reply::text(name), value);
     Reply::Map(vec![
@@ -118,7 +118,7 @@ fn excerpt(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
 }
 
-pub(super) fn client(client: &mut ClientState, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_client(client: &mut ClientState, rest: &[Bytes]) -> Result<Reply, Reply> {
     let id = i64::try_from(client.id).unwrap_or(i64::MAX);
     let described = |client: &ClientState| {
         format!(
@@ -148,7 +148,7 @@ pub(super) fn client(client: &mut ClientState, rest: &[Bytes]) -> Result<Reply, 
     }
 }
 
-pub(super) fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_config(rest: &[Bytes]) -> Result<Reply, Reply> {
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
         (b"get", patterns) if patterns.len() > PATTERNS_MAX => Err(Reply::error(&format!(
             "CONFIG GET takes at most {PATTERNS_MAX} patterns"

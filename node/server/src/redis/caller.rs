@@ -41,7 +41,7 @@ impl RedisCaller {
 }
 
 /// Returns the error for work that was stopped because its client has left.
-pub(super) fn abandoned() -> ErrorBody {
+pub(super) fn client_gone_error() -> ErrorBody {
     ErrorBody::new(
         ErrorCode::Overloaded,
         "the connection was closed before the command ended; nothing was applied",

@@ -65,7 +65,7 @@ pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
 }
 
 /// Returns the bytes for which a subscription counts.
-fn weight_of(topic: Topic, name: &[u8]) -> usize {
+fn subscription_bytes(topic: Topic, name: &[u8]) -> usize {
     match topic {
         Topic::Channel | Topic::Shard => SUBSCRIPTION_BYTES + name.len(),
         Topic::Pattern => SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len().max(PATTERN_BYTES_MIN),
@@ -161,7 +161,7 @@ struct ChannelTable {
 
 impl ChannelTable {
     /// True if a thread that serves requests may match this channel with all patterns.
-    fn is_light(&self, channel: &[u8]) -> bool {
+    fn is_cheap_to_match(&self, channel: &[u8]) -> bool {
         self.pattern_bytes * channel.len().max(1) <= LIGHT_STEPS_MAX
     }
 }
@@ -207,7 +207,7 @@ impl Channels {
     }
 
     /// Returns a new mailbox and its receiver. `overflowed` is cancelled if too many stay unread.
-    pub(super) fn mailbox(
+    pub(super) fn create_mailbox(
         &self,
         overflowed: CancellationToken,
     ) -> (Mailbox, mpsc::UnboundedReceiver<QueuedMessage>) {
@@ -247,7 +247,10 @@ impl Channels {
         topic: Topic,
         names: &BTreeSet<Bytes>,
     ) -> Result<(), Reply> {
-        let weight: usize = names.iter().map(|name| weight_of(topic, name)).sum();
+        let weight: usize = names
+            .iter()
+            .map(|name| subscription_bytes(topic, name))
+            .sum();
         let table = &mut *self.table();
         let of_user = self.subscribed.of(user);
         let is_greedy = of_user.used() + weight > self.subscribed.max() / SUBSCRIPTION_PARTS;
@@ -283,7 +286,10 @@ impl Channels {
             let at = subscribers.partition_point(|(other, _)| other.id < mailbox.id);
             subscribers.insert(
                 at,
-                (mailbox.clone(), of_user.charge(weight_of(topic, name))),
+                (
+                    mailbox.clone(),
+                    of_user.charge(subscription_bytes(topic, name)),
+                ),
             );
         }
         Ok(())
@@ -307,7 +313,7 @@ impl Channels {
         };
         subscribers.remove(at);
         subscribers.shrink_to(2 * subscribers.len());
-        *held -= weight_of(topic, name);
+        *held -= subscription_bytes(topic, name);
         if subscribers.is_empty() {
             names.remove(name);
             if topic == Topic::Pattern {
@@ -350,9 +356,9 @@ impl Channels {
         let patterns = if message.is_sharded {
             Vec::new()
         } else {
-            self.patterns_of(user, &message.channel).await
+            self.patterns_for_channel(user, &message.channel).await
         };
-        let (receivers, ends_burst) = self.post(&message, patterns);
+        let (receivers, ends_burst) = self.post_to_subscribers(&message, patterns);
         if ends_burst {
             yield_now().await;
         }
@@ -360,21 +366,21 @@ impl Channels {
     }
 
     /// Returns the subscribed patterns that match a channel.
-    async fn patterns_of(&self, user: &str, channel: &Bytes) -> Vec<Bytes> {
+    async fn patterns_for_channel(&self, user: &str, channel: &Bytes) -> Vec<Bytes> {
         {
             let table = self.table();
-            if table.is_light(channel) {
-                return matching(&table.globs, channel);
+            if table.is_cheap_to_match(channel) {
+                return matching_patterns(&table.globs, channel);
             }
         }
         let channel = channel.clone();
         let copy = |table: &ChannelTable| table.globs.clone();
-        self.select(user, copy, move |globs| matching(&globs, &channel))
+        self.filter_off_thread(user, copy, move |globs| matching_patterns(&globs, &channel))
             .await
     }
 
     /// Returns the names that `choose` finds in a `copy` from the table, on a thread that serves no requests.
-    async fn select<T: Send + 'static>(
+    async fn filter_off_thread<T: Send + 'static>(
         &self,
         user: &str,
         copy: impl FnOnce(&ChannelTable) -> T + Send,
@@ -393,7 +399,7 @@ impl Channels {
 
     /// Posts a message to the subscribers of its channel and of these patterns. Returns their number, and
     /// whether the message ends a burst.
-    fn post(&self, message: &Published, patterns: Vec<Bytes>) -> (usize, bool) {
+    fn post_to_subscribers(&self, message: &Published, patterns: Vec<Bytes>) -> (usize, bool) {
         let table = &mut *self.table();
         let direct = if message.is_sharded {
             Topic::Shard
@@ -415,7 +421,7 @@ impl Channels {
                 // A slice would keep the publisher's whole buffer alive.
                 let whole = Bytes::from([&message.channel[..], &message.payload].concat());
                 table.position += whole.len() as u64;
-                let mut payload = self.unread.charge(whole.len()).attach(whole);
+                let mut payload = self.unread.charge(whole.len()).attach_to_bytes(whole);
                 Published {
                     is_sharded: message.is_sharded,
                     channel: payload.split_to(message.channel.len()),
@@ -434,11 +440,11 @@ impl Channels {
             });
             let sent = subscribers
                 .iter()
-                .filter(|(mailbox, _)| self.send(mailbox, &delivery));
+                .filter(|(mailbox, _)| self.push_to_mailbox(mailbox, &delivery));
             receivers += sent.count();
         }
         if receivers > 0 && self.unread.is_full() {
-            self.shed(table);
+            self.evict_slow_subscribers(table);
         }
         (
             receivers,
@@ -447,7 +453,7 @@ impl Channels {
     }
 
     /// Puts a message into a mailbox. Returns false if its connection is closing.
-    fn send(&self, mailbox: &Mailbox, delivery: &Arc<Delivery>) -> bool {
+    fn push_to_mailbox(&self, mailbox: &Mailbox, delivery: &Arc<Delivery>) -> bool {
         let backlog = mailbox.backlog.clone();
         if backlog.overflowed.is_cancelled() {
             return false;
@@ -470,7 +476,7 @@ impl Channels {
     /// Frees half of the memory for backlogs: disconnects all who hold a message that is older than the
     /// newest half. The size of a backlog would be the wrong measure, because one large message would make a
     /// good reader the worst.
-    fn shed(&self, table: &ChannelTable) {
+    fn evict_slow_subscribers(&self, table: &ChannelTable) {
         let recent = table.position.saturating_sub(self.unread.max() as u64 / 2);
         for backlog in table.backlogs.iter().filter_map(Weak::upgrade) {
             let is_behind = backlog.bytes.load(Ordering::Relaxed) > 0
@@ -489,7 +495,7 @@ impl Channels {
     }
 
     /// Runs `PUBSUB`, which tells about the subscriptions of this node.
-    pub(super) async fn describe(&self, user: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_pubsub(&self, user: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
         let (verb, names) = rest
             .split_first()
             .ok_or_else(|| Reply::wrong_number("pubsub"))?;
@@ -510,7 +516,9 @@ impl Channels {
                     names.retain(|name| glob.matches(name));
                     names
                 };
-                Ok(Reply::strings(&self.select(user, copy, choose).await))
+                Ok(Reply::strings(
+                    &self.filter_off_thread(user, copy, choose).await,
+                ))
             }
             ("numsub" | "shardnumsub", _) => {
                 let pair = |name: &Bytes| {
@@ -534,7 +542,7 @@ impl Channels {
 }
 
 /// Returns the patterns that match a channel.
-fn matching(globs: &BTreeMap<Bytes, Arc<Glob>>, channel: &[u8]) -> Vec<Bytes> {
+fn matching_patterns(globs: &BTreeMap<Bytes, Arc<Glob>>, channel: &[u8]) -> Vec<Bytes> {
     let found = globs.iter().filter(|(_, glob)| glob.matches(channel));
     found.map(|(pattern, _)| pattern.clone()).collect()
 }

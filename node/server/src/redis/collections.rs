@@ -14,7 +14,7 @@ use quorate_wire::{
 };
 
 use super::{
-    keys::{Database, unexpected},
+    keys::{Database, unexpected_response},
     session::RedisSession,
 };
 
@@ -39,12 +39,12 @@ impl Pages<'_> {
             .session
             .frontend
             .keys
-            .ask(&self.session.caller, Request::Query(self.request.clone()))
+            .send_request(&self.session.caller, Request::Query(self.request.clone()))
             .await;
         let Response::Found(QueryReply { items, cursor, .. }) =
             answer.map_err(|error| reply_of(&error))?
         else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
         self.is_over = cursor.is_none();
         self.request.cursor = cursor.unwrap_or_default();
@@ -52,11 +52,11 @@ impl Pages<'_> {
     }
 }
 
-fn member(item: &FoundItem) -> Bytes {
+fn member_name(item: &FoundItem) -> Bytes {
     item.sort.slice(1..)
 }
 
-fn value(item: &FoundItem) -> Result<Reply, Reply> {
+fn value_reply(item: &FoundItem) -> Result<Reply, Reply> {
     conflict(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
     let stored = item
         .siblings
@@ -74,53 +74,65 @@ fn value(item: &FoundItem) -> Result<Reply, Reply> {
 
 impl RedisSession {
     /// Runs a command on the keys among its arguments. The connection's earlier commands must have finished.
-    pub(super) async fn ranges(
+    pub(super) async fn run_on_collections(
         &self,
         database: &Database,
         command: &CommandSpec,
         words: &[Bytes],
     ) -> Result<Reply, Reply> {
         let Handler::Key(_, Split::Each(_, joined)) = command.handler else {
-            return self.range(database, command, &words[0], &words[1..]).await;
+            return self
+                .run_on_collection(database, command, &words[0], &words[1..])
+                .await;
         };
-        let replies = self.each(database, command, words).await;
+        let replies = self.run_on_each_key(database, command, words).await;
         Ok(join(replies, joined, command.writes()))
     }
 
     /// Runs a command on one collection.
-    pub(super) async fn range(
+    pub(super) async fn run_on_collection(
         &self,
         database: &Database,
         command: &CommandSpec,
         key: &Bytes,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let pages = |prefix| self.pages(database, key, prefix, PAGE);
+        let pages = |prefix| self.item_pages(database, key, prefix, PAGE);
         let InSorted::Range(command) = command.in_sorted else {
             return Err(Reply::error("this command reads no range"));
         };
         match command {
-            RangeCommand::Del => self.delete(database, key).await,
-            RangeCommand::Exists => Ok(Reply::flag(self.first(database, key).await?.is_some())),
-            RangeCommand::Type => Ok(Reply::Simple(match self.first(database, key).await? {
-                None => "none",
-                Some(sort) if sort.starts_with(FIELD) => "hash",
-                Some(sort) if sort.starts_with(MEMBER) => "set",
-                Some(_) => "string",
-            })),
-            RangeCommand::HLen => count(pages(FIELD)).await,
-            RangeCommand::SCard => count(pages(MEMBER)).await,
+            RangeCommand::Del => self.delete_collection(database, key).await,
+            RangeCommand::Exists => Ok(Reply::flag(
+                self.first_sort_key(database, key).await?.is_some(),
+            )),
+            RangeCommand::Type => Ok(Reply::Simple(
+                match self.first_sort_key(database, key).await? {
+                    None => "none",
+                    Some(sort) if sort.starts_with(FIELD) => "hash",
+                    Some(sort) if sort.starts_with(MEMBER) => "set",
+                    Some(_) => "string",
+                },
+            )),
+            RangeCommand::HLen => count_items(pages(FIELD)).await,
+            RangeCommand::SCard => count_items(pages(MEMBER)).await,
             RangeCommand::HScan => self.scan_page(pages(FIELD), rest, true).await,
             RangeCommand::SScan => self.scan_page(pages(MEMBER), rest, false).await,
-            RangeCommand::SMembers => all(pages(MEMBER), |item| Ok(Reply::Bulk(member(item))))
-                .await
-                .map(Reply::Set),
-            RangeCommand::HKeys => all(pages(FIELD), |item| Ok(Reply::Bulk(member(item))))
+            RangeCommand::SMembers => {
+                collect_items(pages(MEMBER), |item| Ok(Reply::Bulk(member_name(item))))
+                    .await
+                    .map(Reply::Set)
+            }
+            RangeCommand::HKeys => {
+                collect_items(pages(FIELD), |item| Ok(Reply::Bulk(member_name(item))))
+                    .await
+                    .map(Reply::Array)
+            }
+            RangeCommand::HVals => collect_items(pages(FIELD), value_reply)
                 .await
                 .map(Reply::Array),
-            RangeCommand::HVals => all(pages(FIELD), value).await.map(Reply::Array),
-            RangeCommand::HGetAll => all(pages(FIELD), |item| {
-                Ok((Reply::Bulk(member(item)), value(item)?))
+            RangeCommand::HGetAll => collect_items(pages(FIELD), |item| {
+                Ok((Reply::Bulk(member_name(item)), value_reply(item)?))
             })
             .await
             .map(Reply::Map),
@@ -128,7 +140,7 @@ impl RedisSession {
     }
 
     /// Returns the key within whose collection a listing has stopped at `cursor`, if it has an item.
-    pub(super) async fn probe(
+    pub(super) async fn nonempty_key_at_cursor(
         &self,
         database: &Database,
         cursor: Option<&Bytes>,
@@ -137,10 +149,10 @@ impl RedisSession {
             return Ok(None);
         };
         let (key, _) = name::split(&cursor.slice(8..));
-        Ok(self.first(database, &key).await?.map(|_| key))
+        Ok(self.first_sort_key(database, &key).await?.map(|_| key))
     }
 
-    fn pages(
+    fn item_pages(
         &self,
         database: &Database,
         key: &Bytes,
@@ -168,8 +180,12 @@ impl RedisSession {
     }
 
     /// Returns the lowest sort key of a collection.
-    async fn first(&self, database: &Database, key: &Bytes) -> Result<Option<Bytes>, Reply> {
-        let mut pages = self.pages(database, key, b"", 1);
+    async fn first_sort_key(
+        &self,
+        database: &Database,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, Reply> {
+        let mut pages = self.item_pages(database, key, b"", 1);
         while let Some(mut items) = pages.next().await? {
             if let Some(item) = items.pop() {
                 return Ok(Some(item.sort));
@@ -178,8 +194,8 @@ impl RedisSession {
         Ok(None)
     }
 
-    async fn delete(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
-        let mut pages = self.pages(database, key, b"", PAGE);
+    async fn delete_collection(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
+        let mut pages = self.item_pages(database, key, b"", PAGE);
         let mut has_deleted = false;
         let error = loop {
             let items = match pages.next().await {
@@ -189,7 +205,7 @@ impl RedisSession {
                 Ok(None) => return Ok(Reply::flag(has_deleted)),
                 Err(error) => break error,
             };
-            let replies = self.run_on(database, &DEL, items.collect()).await;
+            let replies = self.run_on_records(database, &DEL, items.collect()).await;
             let joined = join(replies, Joined::Sum, true);
             let Reply::Integer(count) = joined else {
                 break joined;
@@ -224,27 +240,27 @@ impl RedisSession {
         let mut items = pages.next().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
             let matching = move || {
-                items.retain(|item| pattern.matches(&member(item)));
+                items.retain(|item| pattern.matches(&member_name(item)));
                 items
             };
             items = self
                 .frontend
                 .keys
                 .quotas
-                .compute(&self.caller.user, matching)
+                .run_blocking(&self.caller.user, matching)
                 .await;
         }
         let mut found = Vec::new();
         for item in &items {
-            found.push(Reply::Bulk(member(item)));
+            found.push(Reply::Bulk(member_name(item)));
             found.extend(
                 (has_values && !options.names_only)
-                    .then(|| value(item))
+                    .then(|| value_reply(item))
                     .transpose()?,
             );
         }
         let next = (!pages.is_over).then(|| {
-            self.frontend.cursors.keep(
+            self.frontend.cursors.insert(
                 &self.caller.user,
                 self.frontend.keys.random(),
                 pages.request.cursor,
@@ -257,7 +273,7 @@ impl RedisSession {
     }
 }
 
-async fn count(mut pages: Pages<'_>) -> Result<Reply, Reply> {
+async fn count_items(mut pages: Pages<'_>) -> Result<Reply, Reply> {
     let mut count = 0;
     while let Some(items) = pages.next().await? {
         count += items.len();
@@ -266,7 +282,7 @@ async fn count(mut pages: Pages<'_>) -> Result<Reply, Reply> {
 }
 
 /// Reads all items, and returns what `shown` makes of each.
-async fn all<T>(
+async fn collect_items<T>(
     mut pages: Pages<'_>,
     shown: impl Fn(&FoundItem) -> Result<T, Reply>,
 ) -> Result<Vec<T>, Reply> {

@@ -7,7 +7,7 @@ use quorate_redis::{
     resp::Reply,
 };
 
-fn map<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
+fn map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(
         fields
             .map(|(name, value)| (Reply::text(name), value))
@@ -40,17 +40,17 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
             )
         }
     };
-    let typed = |kind, spec| map([("type", Reply::text(kind)), ("spec", spec)]);
-    let index = map([("index", Reply::Integer(index.into()))]);
+    let typed = |kind, spec| map_reply([("type", Reply::text(kind)), ("spec", spec)]);
+    let index = map_reply([("index", Reply::Integer(index.into()))]);
     let access = if command.writes() { "RW" } else { "RO" };
-    Some(map([
+    Some(map_reply([
         ("flags", Reply::Set(vec![Reply::Simple(access)])),
         ("begin_search", typed("index", index)),
-        ("find_keys", typed(kind, map(spec))),
+        ("find_keys", typed(kind, map_reply(spec))),
     ]))
 }
 
-fn described(command: &CommandSpec) -> Reply {
+fn describe_command(command: &CommandSpec) -> Reply {
     let keys = command.keys;
     let mut flags = Vec::new();
     let mut categories = Vec::new();
@@ -86,7 +86,7 @@ fn described(command: &CommandSpec) -> Reply {
 }
 
 /// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.
-fn get_keys(words: &[Bytes]) -> Result<Reply, Reply> {
+fn on_getkeys(words: &[Bytes]) -> Result<Reply, Reply> {
     let invalid = || Reply::error("Invalid arguments specified for command");
     let command = find(words).map_err(|_| invalid())?;
     if command.keys == KeyPositions::None {
@@ -96,12 +96,12 @@ fn get_keys(words: &[Bytes]) -> Result<Reply, Reply> {
 }
 
 /// Answers `COMMAND`.
-pub(super) fn answer(rest: &[Bytes]) -> Result<Reply, Reply> {
-    let all = || Reply::Array(COMMANDS.iter().map(described).collect());
+pub(super) fn on_command(rest: &[Bytes]) -> Result<Reply, Reply> {
+    let all = || Reply::Array(COMMANDS.iter().map(describe_command).collect());
     let Some((what, words)) = rest.split_first() else {
         return Ok(all());
     };
-    let of = |name: &Bytes| lookup(name).map_or(Reply::Nil, described);
+    let of = |name: &Bytes| lookup(name).map_or(Reply::Nil, describe_command);
     match (&what.to_ascii_lowercase()[..], words) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
@@ -110,7 +110,7 @@ pub(super) fn answer(rest: &[Bytes]) -> Result<Reply, Reply> {
             "COMMAND INFO has too many names; without names it describes all commands",
         )),
         (b"info", names) => Ok(Reply::Array(names.iter().map(of).collect())),
-        (b"getkeys", [_, ..]) => get_keys(words),
+        (b"getkeys", [_, ..]) => on_getkeys(words),
         (b"list", []) => {
             let names = COMMANDS.iter().map(|command| Reply::text(command.name));
             Ok(Reply::Array(names.collect()))
@@ -144,7 +144,7 @@ mod tests {
             ("SINTERCARD 2 a b LIMIT 1", "a b"),
         ] {
             let keys = Reply::strings(&words(keys));
-            assert_eq!(get_keys(&words(line)), Ok(keys), "{line}");
+            assert_eq!(on_getkeys(&words(line)), Ok(keys), "{line}");
         }
         for line in [
             "PING",
@@ -153,7 +153,7 @@ mod tests {
             "SINTERCARD 3 a b",
             "SINTERCARD x a",
         ] {
-            get_keys(&words(line)).unwrap_err();
+            on_getkeys(&words(line)).unwrap_err();
         }
     }
 
@@ -164,13 +164,13 @@ mod tests {
             ("eval s 1 a b", "a"),
             ("evalsha s 0 a", ""),
         ] {
-            assert_eq!(get_keys(&words(line)), Ok(Reply::strings(&words(keys))));
+            assert_eq!(on_getkeys(&words(line)), Ok(Reply::strings(&words(keys))));
         }
     }
 
     #[test]
     fn a_description_has_ten_elements() {
-        let Reply::Array(mset) = described(find(&words("MSET a 1")).unwrap()) else {
+        let Reply::Array(mset) = describe_command(find(&words("MSET a 1")).unwrap()) else {
             panic!("not an array");
         };
         assert_eq!(mset.len(), 10);

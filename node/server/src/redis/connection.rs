@@ -35,7 +35,7 @@ use crate::{
     access::{Registration, transport::Transport},
     memory::pool::{ByteLease, BytePool, SMALL_BYTES},
     net::{
-        buffers::{MEMORY_WAIT, reserve_in_time},
+        buffers::{MEMORY_WAIT, reserve_with_timeout},
         frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
     },
 };
@@ -95,12 +95,14 @@ pub(super) async fn serve_connection<S>(
     };
     let gone = CancellationToken::new();
     let ends = gone.clone().drop_guard();
-    let overflowed = commands.session.subscriber.overflowed();
+    let overflowed = commands.session.subscriber.overflow_token();
     let left = commands.session.caller.left.clone();
     let evicted = registration.closing.clone();
     let writing = frontend.tasks.spawn(async move {
         overflowed
-            .run_until_cancelled(evicted.run_until_cancelled(Box::pin(write(writer, outgoing))))
+            .run_until_cancelled(
+                evicted.run_until_cancelled(Box::pin(write_replies(writer, outgoing))),
+            )
             .await;
         drop(ends);
         // A blocking pop must not take an element that nobody can send.
@@ -114,11 +116,13 @@ pub(super) async fn serve_connection<S>(
     };
     input.close();
     if let Some(error) = last_error {
-        let _ = input.during(commands.session.answer(error)).await;
+        let _ = input
+            .read_ahead_during(commands.session.queue_reply(error))
+            .await;
     }
     drop(commands);
     // Let the writer task send the replies to the last commands.
-    let _ = input.during(writing).await;
+    let _ = input.read_ahead_during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
     let mut rest = input.stream.take(LINGER_BYTES);
     let mut nowhere = sink();
@@ -149,25 +153,28 @@ impl CommandReader {
         gone: &CancellationToken,
     ) -> Option<Reply> {
         let frontend = self.session.frontend.clone();
-        let mut closing = std::pin::pin!(frontend.closing());
+        let mut closing = std::pin::pin!(frontend.until_closing());
         loop {
             loop {
                 match self.parser.command() {
                     // Nobody can fill the memory for pipelines without a token.
                     Ok(Some(words)) if !self.has_authenticated => {
-                        self.command(words).await.ok()?;
+                        self.run_command(words).await.ok()?;
                         input.pool = frontend.ahead.of(&self.session.caller.user);
                     }
-                    Ok(Some(words)) => input.during(self.command(words)).await.ok()?,
+                    Ok(Some(words)) => input
+                        .read_ahead_during(self.run_command(words))
+                        .await
+                        .ok()?,
                     Ok(None) => break,
                     Err(error) => return Some(Reply::error(&format!("Protocol error: {error}"))),
                 }
             }
-            match make_room(
+            match reserve_command_memory(
                 &frontend,
                 &self.session.caller.user,
                 &mut self.parser,
-                self.session.held(),
+                self.session.transaction_bytes(),
                 &mut self.large,
             )
             .await
@@ -186,28 +193,29 @@ impl CommandReader {
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
                     Err(InputEnd::Closed) => return None,
-                    Err(InputEnd::Overflowed) => return Some(overflow(&frontend)),
+                    Err(InputEnd::Overflowed) => return Some(overflow_error(&frontend)),
                 },
-                message = self.session.message() => match message {
-                    Ok(message) => self.session.answer(message).await.ok()?,
+                message = self.session.next_published_message() => match message {
+                    Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(refusal) => return Some(refusal),
                 },
-                last_error = stalled(&frontend, &caller.user, self.since) => return last_error,
+                last_error = until_client_stalls(&frontend, &caller.user, self.since) => return last_error,
             }
         }
     }
 
-    async fn command(&mut self, mut words: Words) -> Result<(), Disconnect> {
+    async fn run_command(&mut self, mut words: Words) -> Result<(), Disconnect> {
         let session = &mut self.session;
-        self.ahead += hold(&session.frontend, &session.caller.user, &mut words) + COMMAND_BYTES;
+        self.ahead +=
+            charge_command(&session.frontend, &session.caller.user, &mut words) + COMMAND_BYTES;
         self.large = None;
-        let answers = session.outbox.waiting() * self.answer_bytes.load(Ordering::Relaxed);
-        if self.ahead.max(answers) > session.frontend.window() {
+        let answers = session.outbox.queue_len() * self.answer_bytes.load(Ordering::Relaxed);
+        if self.ahead.max(answers) > session.frontend.pipeline_window() {
             session.drain_pipeline().await?;
             self.ahead = 0;
         }
-        session.handle(words).await?;
-        self.since.take_if(|_| session.held().all == 0);
+        session.handle_command(words).await?;
+        self.since.take_if(|_| session.transaction_bytes().all == 0);
         self.parser.trusted = session.is_authenticated();
         self.has_authenticated |= self.parser.trusted;
         Ok(())
@@ -215,8 +223,8 @@ impl CommandReader {
 }
 
 /// Returns the error that takes the place of the first command which a full node has discarded.
-fn overflow(frontend: &RedisFrontend) -> Reply {
-    frontend.host.metrics.refused(Limit::RedisPipeline);
+fn overflow_error(frontend: &RedisFrontend) -> Reply {
+    frontend.host.metrics.count_refused(Limit::RedisPipeline);
     Reply::error(&format!(
         "limit {} is reached: this command and all later ones were not run, and the connection closes. \
          Read the replies while you send, or send shorter pipelines",
@@ -225,20 +233,20 @@ fn overflow(frontend: &RedisFrontend) -> Reply {
 }
 
 /// Counts a large command as memory until it has run. Returns its size.
-fn hold(frontend: &RedisFrontend, user: &str, words: &mut Words) -> usize {
+fn charge_command(frontend: &RedisFrontend, user: &str, words: &mut Words) -> usize {
     let bytes = held_by(words);
     if SMALL_BYTES < bytes
         && let Some(largest) = words.iter_mut().max_by_key(|word| word.len())
     {
         let lease = frontend.host.buffers.requests.of(user).charge(bytes);
-        *largest = lease.attach(std::mem::take(largest));
+        *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
     bytes
 }
 
 /// Reserves the memory for a large command that is arriving, and for the `queued` commands of a
 /// transaction. Returns true if the connection holds much memory.
-async fn make_room(
+async fn reserve_command_memory(
     frontend: &RedisFrontend,
     user: &str,
     parser: &mut Parser,
@@ -267,16 +275,19 @@ async fn make_room(
     }
     if held
         .get_or_insert_with(|| pool.charge(0))
-        .try_cover(parser.held() + queued.small)
+        .try_grow_to_cover(parser.held() + queued.small)
     {
         return Ok(true);
     }
     // Connections that kept their memory while they wait for more would block each other.
     *held = None;
     // A command with many words should seldom have to reserve again.
-    *held = reserve_in_time(pool, room.min(needed + (needed - missing) / 2)).await;
+    *held = reserve_with_timeout(pool, room.min(needed + (needed - missing) / 2)).await;
     if held.is_none() {
-        frontend.host.metrics.refused(Limit::RequestBytesInFlight);
+        frontend
+            .host
+            .metrics
+            .count_refused(Limit::RequestBytesInFlight);
         let message = "TRYAGAIN too many large commands arrive at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
@@ -286,20 +297,27 @@ async fn make_room(
 
 /// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
 /// returns for other clients. A silent client must go before others are refused; it gets an error.
-async fn stalled(frontend: &RedisFrontend, user: &str, since: Option<Instant>) -> Option<Reply> {
+async fn until_client_stalls(
+    frontend: &RedisFrontend,
+    user: &str,
+    since: Option<Instant>,
+) -> Option<Reply> {
     let Some(since) = since else {
         return pending().await;
     };
     let pool = frontend.host.buffers.requests.of(user);
     let wanted = async {
         sleep(MEMORY_WAIT / 2).await;
-        while !(pool.is_full() && pool.is_awaited()) {
+        while !(pool.is_full() && pool.has_waiters()) {
             sleep(MEMORY_WAIT / 8).await;
         }
     };
     let max_wait = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
     timeout(max_wait, wanted).await.ok()?;
-    frontend.host.metrics.refused(Limit::RequestBytesInFlight);
+    frontend
+        .host
+        .metrics
+        .count_refused(Limit::RequestBytesInFlight);
     let message = "TRYAGAIN a large command or transaction paused while other clients needed its memory; \
                    nothing of it was applied";
     Some(Reply::Error(message.to_owned()))
@@ -307,7 +325,7 @@ async fn stalled(frontend: &RedisFrontend, user: &str, since: Option<Instant>) -
 
 /// Writes the replies in the order of their commands. Replies that are already complete share one
 /// write.
-async fn write<S: AsyncWrite>(
+async fn write_replies<S: AsyncWrite>(
     mut writer: ReplyWriter<S>,
     Outgoing {
         replies: mut waiting,
@@ -319,7 +337,7 @@ async fn write<S: AsyncWrite>(
     while let Some((version, awaited)) = waiting.recv().await {
         let mut next = Some((version, awaited));
         while let Some((version, awaited)) = next {
-            let reply = awaited.reply();
+            let reply = awaited.await_reply();
             tokio::pin!(reply);
             let (reply, _held) = tokio::select! {
                 biased;
@@ -394,7 +412,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;
                 let user = self.registration.user_name();
-                if !self.large_replies.of(&user).is_awaited() {
+                if !self.large_replies.of(&user).has_waiters() {
                     unwanted = Instant::now();
                 }
                 let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);

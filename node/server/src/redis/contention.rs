@@ -44,7 +44,7 @@ pub(super) enum Attempt {
 }
 
 impl Attempt {
-    pub(super) fn of(request: &Request, conflicts: u32) -> Self {
+    pub(super) fn for_request(request: &Request, conflicts: u32) -> Self {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
         };
@@ -106,7 +106,7 @@ impl Contention {
     }
 
     /// Records the claim of another node. It replaces that node's earlier claim.
-    pub(super) fn claimed(&self, from: NodeId, key: u64, ticket: Ticket) {
+    pub(super) fn on_peer_claim(&self, from: NodeId, key: u64, ticket: Ticket) {
         let mut table = self.table();
         let now = Instant::now();
         table.highest = table.highest.max(ticket.number);
@@ -123,7 +123,7 @@ impl Contention {
     }
 
     /// Ends the claim of another node.
-    pub(super) fn released(&self, from: NodeId, key: u64) {
+    pub(super) fn on_peer_release(&self, from: NodeId, key: u64) {
         let mut table = self.table();
         if let Some(claims) = table.keys.get_mut(&key) {
             claims.nodes.remove(&from);
@@ -136,7 +136,7 @@ impl Contention {
 
     /// Returns when the claims of a key run out, and the signal of their changes. With a ticket, only earlier
     /// claims count. `None` if there are none.
-    fn ahead(&self, key: u64, of: Option<Ticket>) -> Option<(Instant, Arc<Notify>)> {
+    fn earlier_claims(&self, key: u64, of: Option<Ticket>) -> Option<(Instant, Arc<Notify>)> {
         let table = self.table();
         let claims = table.keys.get(&key)?;
         let all = claims.nodes.values();
@@ -158,31 +158,32 @@ pub(super) struct Contender<'a> {
 impl Contender<'_> {
     /// Waits for the queue's turn, if it needs one. Returns true if the attempt is a conditional write that
     /// had to give way: it would lose now, so the queue should read again.
-    pub(super) async fn wait(&mut self, attempt: Attempt) -> bool {
+    pub(super) async fn wait_for_turn(&mut self, attempt: Attempt) -> bool {
         match attempt {
             Attempt::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
-                self.claim().await;
+                self.claim_turn().await;
             }
             Attempt::Read { .. } => {}
-            _ if self.ticket.is_some() || self.contention.ahead(self.key, None).is_none() => {}
+            _ if self.ticket.is_some()
+                || self.contention.earlier_claims(self.key, None).is_none() => {}
             Attempt::Conditional => {
-                self.claim().await;
+                self.claim_turn().await;
                 return true;
             }
             // A claim would make blind writers wait for each other, long after the last loser has left.
-            Attempt::Blind => self.await_earlier_claims(self.draw()).await,
+            Attempt::Blind => self.await_earlier_claims(self.draw_ticket()).await,
         }
         false
     }
 
     /// Ends the queue's turn, if it has claimed one.
-    pub(super) fn release(&mut self) {
+    pub(super) fn release_turn(&mut self) {
         if self.ticket.take().is_some() {
             (self.contention.send)(Broadcast::Release { key: self.key });
         }
     }
 
-    fn draw(&self) -> Ticket {
+    fn draw_ticket(&self) -> Ticket {
         let mut table = self.contention.table();
         table.highest = table.highest.saturating_add(1);
         let number = table.highest;
@@ -192,9 +193,9 @@ impl Contender<'_> {
     }
 
     /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its position.
-    async fn claim(&mut self) {
+    async fn claim_turn(&mut self) {
         let key = self.key;
-        let ticket = self.ticket.unwrap_or_else(|| self.draw());
+        let ticket = self.ticket.unwrap_or_else(|| self.draw_ticket());
         self.ticket = Some(ticket);
         (self.contention.send)(Broadcast::Claim { key, ticket });
         self.await_earlier_claims(ticket).await;
@@ -202,7 +203,7 @@ impl Contender<'_> {
 
     async fn await_earlier_claims(&self, ticket: Ticket) {
         let latest = Instant::now() + self.contention.claim_ttl;
-        let ahead = || self.contention.ahead(self.key, Some(ticket));
+        let ahead = || self.contention.earlier_claims(self.key, Some(ticket));
         while let Some((_, signal)) = ahead() {
             // Listen first and then look again, or a release in between would be missed.
             let changed = signal.notified();
@@ -249,8 +250,8 @@ mod tests {
         /// Delivers this node's broadcasts, and returns their number.
         fn reach(&self, other: &Self) -> usize {
             let deliver = |broadcast| match broadcast {
-                Broadcast::Claim { key, ticket } => other.1.claimed(self.0, key, ticket),
-                Broadcast::Release { key } => other.1.released(self.0, key),
+                Broadcast::Claim { key, ticket } => other.1.on_peer_claim(self.0, key, ticket),
+                Broadcast::Release { key } => other.1.on_peer_release(self.0, key),
                 Broadcast::Published(_) => panic!("turns publish nothing"),
             };
             self.2.try_iter().map(deliver).count()
@@ -272,21 +273,24 @@ mod tests {
             Attempt::Conditional,
             Attempt::Blind,
         ] {
-            assert_eq!(poll(pin!(winner.wait(attempt))), Poll::Ready(false));
-            winner.release();
+            assert_eq!(
+                poll(pin!(winner.wait_for_turn(attempt))),
+                Poll::Ready(false)
+            );
+            winner.release_turn();
         }
         assert_eq!(a.reach(&b), 0, "a single writer sends nothing");
 
-        assert_eq!(poll(pin!(loser.wait(LOSING))), Poll::Ready(false));
+        assert_eq!(poll(pin!(loser.wait_for_turn(LOSING))), Poll::Ready(false));
         b.reach(&a);
-        assert!(poll(pin!(winner.wait(Attempt::Read { conflicts: 0 }))).is_ready());
-        assert!(poll(pin!(winner.wait(Attempt::Blind))).is_pending());
-        let mut waiting = pin!(winner.wait(Attempt::Conditional));
+        assert!(poll(pin!(winner.wait_for_turn(Attempt::Read { conflicts: 0 }))).is_ready());
+        assert!(poll(pin!(winner.wait_for_turn(Attempt::Blind))).is_pending());
+        let mut waiting = pin!(winner.wait_for_turn(Attempt::Conditional));
         assert!(poll(waiting.as_mut()).is_pending());
         assert_eq!(a.reach(&b), 1);
-        assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_ready());
-        loser.release();
-        assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_pending());
+        assert!(poll(pin!(loser.wait_for_turn(Attempt::Conditional))).is_ready());
+        loser.release_turn();
+        assert!(poll(pin!(loser.wait_for_turn(Attempt::Conditional))).is_pending());
         b.reach(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
     }
@@ -297,12 +301,12 @@ mod tests {
         let b = TestNode::new("b");
         let mut contenders = [a.contender(1), b.contender(2)];
         for contender in &mut contenders {
-            contender.wait(LOSING).await;
+            contender.wait_for_turn(LOSING).await;
         }
         assert_eq!((a.reach(&b), b.reach(&a)), (1, 1));
         let goes = contenders
             .each_mut()
-            .map(|contender| poll(pin!(contender.wait(LOSING))).is_ready());
+            .map(|contender| poll(pin!(contender.wait_for_turn(LOSING))).is_ready());
         assert_ne!(goes[0], goes[1]);
     }
 
@@ -311,10 +315,10 @@ mod tests {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
         b.1.claim_ttl = Duration::from_millis(20);
-        a.contender(1).wait(LOSING).await;
+        a.contender(1).wait_for_turn(LOSING).await;
         a.reach(&b);
         let mut contender = b.contender(2);
-        contender.wait(LOSING).await;
-        assert!(b.1.ahead(contender.key, None).is_none());
+        contender.wait_for_turn(LOSING).await;
+        assert!(b.1.earlier_claims(contender.key, None).is_none());
     }
 }

@@ -19,7 +19,7 @@ impl ScanCursors {
     }
 
     /// Remembers a cursor, and returns its number: not zero, and exact as a float.
-    pub(super) fn keep(&self, user: &str, random: u64, cursor: Bytes) -> u64 {
+    pub(super) fn insert(&self, user: &str, random: u64, cursor: Bytes) -> u64 {
         let number = random >> 11 | 1;
         let mut kept = self.0.lock().expect("a panic ends the process");
         kept.put(user, number, cursor, 1);

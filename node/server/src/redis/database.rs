@@ -21,14 +21,14 @@ use quorate_wire::{
 use tokio::time::timeout;
 
 use super::{
-    keys::{Database, unexpected},
-    outbox::one,
+    keys::{Database, unexpected_response},
+    outbox::await_single_reply,
     session::RedisSession,
 };
 use crate::{
     config::REDIS_DATABASES,
     memory::pool::ByteLease,
-    net::buffers::{MEMORY_WAIT, reserve_in_time},
+    net::buffers::{MEMORY_WAIT, reserve_with_timeout},
 };
 
 /// The maximum number of keys in one page of a listing.
@@ -54,25 +54,25 @@ struct ScanPage {
 }
 
 /// Compiles a pattern. `None` if it lets all keys pass.
-fn filter(pattern: &[u8]) -> Result<Option<Glob>, Reply> {
+fn compile_glob(pattern: &[u8]) -> Result<Option<Glob>, Reply> {
     (pattern != b"*").then(|| Glob::new(pattern)).transpose()
 }
 
-fn syntax() -> Reply {
+fn syntax_error() -> Reply {
     Reply::error("syntax error")
 }
 
-fn number(text: &Bytes) -> Option<u64> {
+fn parse_u64(text: &Bytes) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-fn is(option: &[u8], word: &str) -> bool {
+fn is_option(option: &[u8], word: &str) -> bool {
     option.eq_ignore_ascii_case(word.as_bytes())
 }
 
 /// Returns true for the options `SYNC` and `ASYNC` of `FLUSHDB`, which have no effect here.
 fn is_flush_mode(option: &Bytes) -> bool {
-    is(option, "async") || is(option, "sync")
+    is_option(option, "async") || is_option(option, "sync")
 }
 
 impl RedisSession {
@@ -82,42 +82,50 @@ impl RedisSession {
         command: KeyspaceCommand,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let database = self.database().await?;
+        let database = self.selected_database().await?;
         match command {
-            KeyspaceCommand::DbSize => self.size(&database).await,
-            KeyspaceCommand::Keys => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
-            KeyspaceCommand::Scan => self.scan(&database, rest).await,
+            KeyspaceCommand::DbSize => self.count_keys(&database).await,
+            KeyspaceCommand::Keys => Ok(Reply::strings(
+                &self.list_matching_keys(&database, &rest[0]).await?,
+            )),
+            KeyspaceCommand::Scan => self.on_scan(&database, rest).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
                 if !matches!(rest, [] | [_]) || !rest.iter().all(is_flush_mode) =>
             {
-                Err(syntax())
+                Err(syntax_error())
             }
-            KeyspaceCommand::FlushDb => self.flush(&database).await,
+            KeyspaceCommand::FlushDb => self.flush_database(&database).await,
             KeyspaceCommand::FlushAll => {
-                for number in self.frontend.keys.used(&self.caller).await? {
-                    let database = self.database_at(number, Role::Write).await?;
-                    self.flush(&database).await?;
+                for number in self.frontend.keys.existing_databases(&self.caller).await? {
+                    let database = self.database_by_number(number, Role::Write).await?;
+                    self.flush_database(&database).await?;
                 }
                 Ok(Reply::OK)
             }
-            KeyspaceCommand::Copy => self.copy(&database, rest).await,
+            KeyspaceCommand::Copy => self.on_copy(&database, rest).await,
             KeyspaceCommand::Combine(operation) => {
-                self.combine(&database, operation, rest, usize::MAX).await
+                self.combine_sets(&database, operation, rest, usize::MAX)
+                    .await
             }
-            KeyspaceCommand::SInterCard => self.count_common(&database, rest).await,
+            KeyspaceCommand::SInterCard => self.on_sintercard(&database, rest).await,
         }
     }
 
-    async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
+    async fn list_key_page(
+        &self,
+        database: &Database,
+        from: u64,
+        limit: u32,
+    ) -> Result<ScanPage, Reply> {
         self.check_may_continue()?;
         let limit = limit.clamp(PAGE_MIN, PAGE);
-        let expected = reserve_in_time(
+        let expected = reserve_with_timeout(
             &self.frontend.pages.of(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
         )
         .await;
-        let _expected = expected.ok_or_else(|| self.frontend.no_room())?;
+        let _expected = expected.ok_or_else(|| self.frontend.no_memory_error())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: CursorScope::AnyListing.seal(&from.to_be_bytes()),
@@ -125,9 +133,9 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let answer = self.frontend.keys.ask(&self.caller, request).await;
+        let answer = self.frontend.keys.send_request(&self.caller, request).await;
         let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
         reply.cursor = reply.cursor.as_ref().map(cursor_position);
         // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
@@ -143,7 +151,10 @@ impl RedisSession {
         // may be missed if its first items are all deleted. `probe` finds it.
         let mut keys: Vec<Bytes> = reply.items.into_iter().map(|item| item.key).collect();
         if database.kind.is_sorted {
-            keys.extend(self.probe(database, reply.cursor.as_ref()).await?);
+            keys.extend(
+                self.nonempty_key_at_cursor(database, reply.cursor.as_ref())
+                    .await?,
+            );
         }
         keys.dedup();
         Ok(ScanPage {
@@ -170,7 +181,7 @@ impl RedisSession {
         })
     }
 
-    async fn matching(&self, mut keys: Vec<Bytes>, pattern: Option<Glob>) -> Vec<Bytes> {
+    async fn filter_by_glob(&self, mut keys: Vec<Bytes>, pattern: Option<Glob>) -> Vec<Bytes> {
         let Some(pattern) = pattern else {
             return keys;
         };
@@ -181,13 +192,17 @@ impl RedisSession {
         self.frontend
             .keys
             .quotas
-            .compute(&self.caller.user, matching)
+            .run_blocking(&self.caller.user, matching)
             .await
     }
 
     /// Returns all keys of the database that match a glob pattern.
-    async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
-        let pattern = filter(pattern)?;
+    async fn list_matching_keys(
+        &self,
+        database: &Database,
+        pattern: &[u8],
+    ) -> Result<Vec<Bytes>, Reply> {
+        let pattern = compile_glob(pattern)?;
         let mut found = Vec::new();
         let mut from = 0;
         // A listing waits for memory only before it has any. Listings that kept their keys while they wait
@@ -196,18 +211,18 @@ impl RedisSession {
         let room = timeout(MEMORY_WAIT, pool.reserve(0)).await;
         let mut held = room.unwrap_or_else(|_| pool.charge(0));
         loop {
-            let page = self.page(database, from, PAGE).await?;
-            let keys = self.matching(page.keys, pattern.clone()).await;
+            let page = self.list_key_page(database, from, PAGE).await?;
+            let keys = self.filter_by_glob(page.keys, pattern.clone()).await;
             let bytes = held_by(&keys) + keys.len() * size_of::<Reply>();
-            self.frontend.check_reply(held.bytes() + bytes)?;
+            self.frontend.check_reply_size(held.bytes() + bytes)?;
             if !held.try_grow(bytes) {
-                return Err(self.frontend.no_room());
+                return Err(self.frontend.no_memory_error());
             }
             // A slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
             if page.next == 0 {
                 // The memory counts until the client has the last key.
-                let last = found.pop().map(|key| held.attach(key));
+                let last = found.pop().map(|key| held.attach_to_bytes(key));
                 found.extend(last);
                 return Ok(found);
             }
@@ -215,11 +230,11 @@ impl RedisSession {
         }
     }
 
-    async fn size(&self, database: &Database) -> Result<Reply, Reply> {
+    async fn count_keys(&self, database: &Database) -> Result<Reply, Reply> {
         let mut count = 0;
         let mut from = 0;
         loop {
-            let page = self.page(database, from, PAGE).await?;
+            let page = self.list_key_page(database, from, PAGE).await?;
             count += page.keys.len();
             from = page.next;
             if from == 0 {
@@ -232,7 +247,7 @@ impl RedisSession {
     ///
     /// A cursor stands for a small range of tokens, and the next call begins at the start of the range in
     /// which this one has ended. So the last key is left to that call.
-    async fn after(
+    async fn keys_from_cursor(
         &self,
         database: &Database,
         cursor: u64,
@@ -241,7 +256,7 @@ impl RedisSession {
         let mut keys = Vec::new();
         let mut from = cursor << CURSOR_SHIFT;
         loop {
-            let page = self.page(database, from, limit).await?;
+            let page = self.list_key_page(database, from, limit).await?;
             keys.extend(page.keys);
             if page.next == 0 {
                 return Ok((keys, 0));
@@ -255,8 +270,8 @@ impl RedisSession {
         }
     }
 
-    async fn scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let given = number(&rest[0])
+    async fn on_scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let given = parse_u64(&rest[0])
             .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
         let remainder =
@@ -272,25 +287,25 @@ impl RedisSession {
         let mut kind = None;
         for option in rest[1..].chunks(2) {
             let [name, value] = option else {
-                return Err(syntax());
+                return Err(syntax_error());
             };
-            if is(name, "match") {
+            if is_option(name, "match") {
                 pattern = Some(value);
-            } else if is(name, "count") {
-                let count = number(value).filter(|count| *count != 0);
+            } else if is_option(name, "count") {
+                let count = parse_u64(value).filter(|count| *count != 0);
                 let invalid = || Reply::error("value is not an integer or out of range");
                 limit = u32::try_from(count.ok_or_else(invalid)?).unwrap_or(PAGE);
-            } else if is(name, "type") {
+            } else if is_option(name, "type") {
                 kind = Some(value.to_ascii_lowercase());
             } else {
-                return Err(syntax());
+                return Err(syntax_error());
             }
         }
-        let pattern = filter(pattern.map_or(b"*", |pattern| pattern))?;
-        let (keys, next) = self.after(database, from, limit).await?;
-        let mut keys = self.matching(keys, pattern).await;
+        let pattern = compile_glob(pattern.map_or(b"*", |pattern| pattern))?;
+        let (keys, next) = self.keys_from_cursor(database, from, limit).await?;
+        let mut keys = self.filter_by_glob(keys, pattern).await;
         if let Some(kind) = kind {
-            let kinds = self.each(database, &TYPE, &keys).await;
+            let kinds = self.run_on_each_key(database, &TYPE, &keys).await;
             if let Some(error) = kinds.iter().find(|kind| matches!(kind, Reply::Error(_))) {
                 return Err(error.clone());
             }
@@ -302,7 +317,7 @@ impl RedisSession {
         let buffers = &self.frontend.host.buffers;
         let keys: Vec<_> = keys
             .into_iter()
-            .map(|key| buffers.hold(&self.caller.user, key))
+            .map(|key| buffers.charge_answer(&self.caller.user, key))
             .collect();
         let next = if next == 0 {
             0
@@ -314,7 +329,7 @@ impl RedisSession {
     }
 
     /// Runs a command on each key, with the key as its only argument. Stops at an error.
-    pub(super) async fn each(
+    pub(super) async fn run_on_each_key(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -322,7 +337,7 @@ impl RedisSession {
     ) -> Vec<Reply> {
         if !database.kind.is_sorted {
             return self
-                .run_on(
+                .run_on_records(
                     database,
                     command,
                     keys.iter().cloned().map(Name::plain).collect(),
@@ -331,7 +346,7 @@ impl RedisSession {
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            match self.range(database, command, key, &[]).await {
+            match self.run_on_collection(database, command, key, &[]).await {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     replies.push(error);
@@ -348,7 +363,7 @@ impl RedisSession {
             // Keep fetching pages: a page can be empty although keys follow, if other buckets have
             // many records.
             loop {
-                let page = self.page(database, from, PAGE).await?;
+                let page = self.list_key_page(database, from, PAGE).await?;
                 let any = usize::try_from(somewhere % page.keys.len().max(1) as u64).unwrap_or(0);
                 match (page.keys.get(any), page.next) {
                     (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
@@ -360,13 +375,13 @@ impl RedisSession {
         Ok(Reply::Nil)
     }
 
-    async fn flush(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        let entry = self.audit(format!("flush {}", database.bucket))?;
+    async fn flush_database(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
+        let entry = self.begin_audit_entry(format!("flush {}", database.bucket))?;
         let outcome = self.delete_all(database).await;
         if let Err(Reply::Error(why)) = &outcome {
-            entry.end(Some(why));
+            entry.log_outcome(Some(why));
         } else {
-            entry.end(None);
+            entry.log_outcome(None);
         }
         outcome
     }
@@ -376,9 +391,9 @@ impl RedisSession {
         let mut replies = Vec::new();
         let mut from = 0;
         loop {
-            match self.page(database, from, PAGE).await {
+            match self.list_key_page(database, from, PAGE).await {
                 Ok(page) => {
-                    replies.extend(self.each(database, &DEL, &page.keys).await);
+                    replies.extend(self.run_on_each_key(database, &DEL, &page.keys).await);
                     from = page.next;
                 }
                 Err(error) => replies.push(error),
@@ -394,31 +409,35 @@ impl RedisSession {
         }
     }
 
-    pub(super) async fn read(&self, database: &Database, key: Bytes) -> Result<GetReply, Reply> {
+    pub(super) async fn read_key(
+        &self,
+        database: &Database,
+        key: Bytes,
+    ) -> Result<GetReply, Reply> {
         let get = Request::Get(GetRequest {
             bucket: database.bucket.clone(),
             key,
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.frontend.keys.ask(&self.caller, get).await;
+        let answer = self.frontend.keys.send_request(&self.caller, get).await;
         let Response::Got(reply) = answer.map_err(|error| reply_of(&error))? else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
         Ok(reply)
     }
 
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
-    async fn copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+    async fn on_copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
         database.kind.check_plain("copy")?;
         let mut target = self.client.database;
         let mut replaces = false;
         let mut options = rest[2..].iter();
         while let Some(option) = options.next() {
-            if is(option, "replace") {
+            if is_option(option, "replace") {
                 replaces = true;
-            } else if is(option, "db") {
-                let number = options.next().and_then(number);
+            } else if is_option(option, "db") {
+                let number = options.next().and_then(parse_u64);
                 let number = number.and_then(|number| u32::try_from(number).ok());
                 let invalid = || Reply::error("value is not an integer or out of range");
                 let number = number.ok_or_else(invalid)?;
@@ -427,15 +446,15 @@ impl RedisSession {
                 }
                 target = number;
             } else {
-                return Err(syntax());
+                return Err(syntax_error());
             }
         }
-        let target = self.database_at(target, Role::Write).await?;
+        let target = self.database_by_number(target, Role::Write).await?;
         target.kind.check_plain("copy")?;
         if rest[0] == rest[1] && target.bucket == database.bucket {
             return Err(Reply::error("source and destination objects are the same"));
         }
-        let found = self.read(database, rest[0].clone()).await?.siblings;
+        let found = self.read_key(database, rest[0].clone()).await?.siblings;
         let version = match &found[..] {
             [] => return Ok(Reply::Integer(0)),
             [version] => version,
@@ -444,35 +463,40 @@ impl RedisSession {
         let stored = version.value.clone().unwrap_or_default();
         let step = KeyCommand::copy_of(stored, version.expires_at_ms, replaces);
         let destination = Name::plain(rest[1].clone());
-        Ok(one(self
-            .frontend
-            .keys
-            .submit(&self.caller, &target, destination, vec![step], None))
+        Ok(await_single_reply(self.frontend.keys.submit(
+            &self.caller,
+            &target,
+            destination,
+            vec![step],
+            None,
+        ))
         .await)
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
-    pub(super) async fn memory(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let database = &self.database().await?;
-        let Some(key) = rest.get(1).filter(|_| is(&rest[0], "usage")) else {
+    pub(super) async fn on_memory_usage(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = &self.selected_database().await?;
+        let Some(key) = rest.get(1).filter(|_| is_option(&rest[0], "usage")) else {
             return Err(Reply::error("only MEMORY USAGE is supported"));
         };
-        let found = self.read(database, key.clone()).await?.siblings;
+        let found = self.read_key(database, key.clone()).await?.siblings;
         let bytes = |value: Bytes| Reply::count(key.len() + value.len());
         let mut values = found.into_iter().filter_map(|version| version.value);
         Ok(values.next().map_or(Reply::Nil, bytes))
     }
 
-    pub(super) async fn object(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let database = &self.database().await?;
+    pub(super) async fn on_object(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = &self.selected_database().await?;
         let [what, key] = rest else {
             return Err(Reply::wrong_number("object"));
         };
-        if !is(what, "encoding") && !is(what, "refcount") {
+        if !is_option(what, "encoding") && !is_option(what, "refcount") {
             let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
             return Err(Reply::error(message));
         }
-        let kind = self.each(database, &TYPE, std::slice::from_ref(key)).await;
+        let kind = self
+            .run_on_each_key(database, &TYPE, std::slice::from_ref(key))
+            .await;
         let encoding = match kind.first() {
             None | Some(Reply::Simple("none")) => return Ok(Reply::Nil),
             Some(Reply::Simple("string")) => "raw",
@@ -481,14 +505,14 @@ impl RedisSession {
             Some(Reply::Simple(_)) => "quicklist",
             Some(error) => return Err(error.clone()),
         };
-        Ok(if is(what, "encoding") {
+        Ok(if is_option(what, "encoding") {
             Reply::text(encoding)
         } else {
             Reply::Integer(1)
         })
     }
 
-    async fn combine(
+    async fn combine_sets(
         &self,
         database: &Arc<Database>,
         operation: SetOperation,
@@ -499,7 +523,7 @@ impl RedisSession {
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             self.check_may_continue()?;
-            sets.extend(self.each(database, &SMEMBERS, key).await);
+            sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
             let most = if count == keys.len() {
                 most
             } else {
@@ -509,16 +533,20 @@ impl RedisSession {
                 .frontend
                 .keys
                 .quotas
-                .compute(&self.caller.user, move || operation.apply(sets, most));
+                .run_blocking(&self.caller.user, move || operation.apply(sets, most));
             sets = vec![combined.await?];
-            self.frontend.check_reply(sets[0].bytes())?;
+            self.frontend.check_reply_size(sets[0].bytes())?;
         }
-        sets.pop().ok_or_else(unexpected)
+        sets.pop().ok_or_else(unexpected_response)
     }
 
     /// `SINTERCARD COUNT KEY... [LIMIT N]`: counts the members that all the sets have in common.
-    async fn count_common(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let count = number(&rest[0]).and_then(|count| usize::try_from(count).ok());
+    async fn on_sintercard(
+        &self,
+        database: &Arc<Database>,
+        rest: &[Bytes],
+    ) -> Result<Reply, Reply> {
+        let count = parse_u64(&rest[0]).and_then(|count| usize::try_from(count).ok());
         let positive = || Reply::error("numkeys should be greater than 0");
         let count = count.filter(|count| *count > 0).ok_or_else(positive)?;
         if rest.len() - 1 < count {
@@ -528,28 +556,28 @@ impl RedisSession {
         let (keys, options) = rest[1..].split_at(count);
         let most = match options {
             [] => usize::MAX,
-            [name, limit] if is(name, "limit") => {
-                let limit = number(limit).and_then(|limit| usize::try_from(limit).ok());
+            [name, limit] if is_option(name, "limit") => {
+                let limit = parse_u64(limit).and_then(|limit| usize::try_from(limit).ok());
                 match limit.ok_or_else(|| Reply::error("LIMIT can't be negative"))? {
                     0 => usize::MAX,
                     limit => limit,
                 }
             }
-            _ => return Err(syntax()),
+            _ => return Err(syntax_error()),
         };
         let common = self
-            .combine(database, SetOperation::Intersection, keys, most)
+            .combine_sets(database, SetOperation::Intersection, keys, most)
             .await?;
         let Reply::Set(members) = common else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
         Ok(Reply::count(members.len()))
     }
 
     /// `QUORATE.GET KEY`: all values, and the context that a write needs to replace them.
     pub(super) async fn get_siblings(&self, key: &Bytes) -> Result<Reply, Reply> {
-        let database = &self.database().await?;
-        let found = self.read(database, key.clone()).await?;
+        let database = &self.selected_database().await?;
+        let found = self.read_key(database, key.clone()).await?;
         let values: Vec<Bytes> = found.siblings.into_iter().filter_map(|v| v.value).collect();
         let context = found
             .context
@@ -564,7 +592,7 @@ impl RedisSession {
 
     /// `QUORATE.PUT KEY VALUE [CONTEXT]`: replaces the values that the context covers.
     pub(super) async fn causal_put(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let database = &self.database().await?;
+        let database = &self.selected_database().await?;
         let (key, value, context) = match rest {
             [key, value] => (key, value, None),
             [key, value, text] => {
@@ -574,7 +602,7 @@ impl RedisSession {
                 let context = context.ok_or_else(|| Reply::error("that is no context"))?;
                 (key, value, Some(context.as_bytes().clone()))
             }
-            _ => return Err(syntax()),
+            _ => return Err(syntax_error()),
         };
         check_key(key)?;
         let name = Name::plain(key.clone());
@@ -583,6 +611,6 @@ impl RedisSession {
             .frontend
             .keys
             .submit(&self.caller, database, name, steps, None);
-        Ok(one(receiver).await)
+        Ok(await_single_reply(receiver).await)
     }
 }

@@ -13,22 +13,22 @@ use quorate_wire::Name;
 use super::{
     dispatch::Nesting,
     keys::Database,
-    outbox::{PendingReply, replies},
-    rights::database_role,
+    outbox::{PendingReply, await_replies},
+    rights::required_database_role,
     session::RedisSession,
-    transaction::{Queued, Transaction, Watch, not_in_transaction, several_keys},
+    transaction::{Queued, Transaction, Watch, multi_key_error, not_in_multi_error},
 };
 use crate::memory::pool::ByteLease;
 
 /// True for an error of the cluster, after which the rest of a batch must not run. Redis goes on after the
 /// error of a single command, such as `WRONGTYPE`.
-fn is_failure(reply: &Reply) -> bool {
+fn is_cluster_error(reply: &Reply) -> bool {
     let kinds = ["UNKNOWN", "CLUSTERDOWN", "TRYAGAIN", "LOADING"];
     matches!(reply, Reply::Error(error) if kinds.iter().any(|kind| error.starts_with(kind)))
 }
 
 impl RedisSession {
-    pub(super) fn multi(&mut self) -> Result<Reply, Reply> {
+    pub(super) fn on_multi(&mut self) -> Result<Reply, Reply> {
         if self.transaction.is_some() {
             return Err(Reply::error("MULTI calls can not be nested"));
         }
@@ -36,7 +36,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    pub(super) fn discard(&mut self) -> Result<Reply, Reply> {
+    pub(super) fn on_discard(&mut self) -> Result<Reply, Reply> {
         if self.transaction.take().is_none() {
             return Err(Reply::error("DISCARD without MULTI"));
         }
@@ -44,7 +44,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
         if self.transaction.is_some() {
             return Err(Reply::error("WATCH inside MULTI is not allowed"));
         }
@@ -57,15 +57,15 @@ impl RedisSession {
         let is_other =
             matches!(&before, Watch::Key { database, key, .. } if (database, key) != this);
         if is_other || keys.iter().any(|other| *other != key) {
-            return Err(several_keys("so WATCH takes one key"));
+            return Err(multi_key_error("so WATCH takes one key"));
         }
         self.watch = match before {
             Watch::Key { .. } | Watch::Failed => before,
             Watch::Nothing => {
-                let bucket = self.database().await?;
+                let bucket = self.selected_database().await?;
                 bucket.kind.check_plain("watch")?;
                 let bucket_id = self.frontend.keys.bucket_id(&self.caller, &bucket).await?;
-                let version = self.read(&bucket, key.clone()).await?.version;
+                let version = self.read_key(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
                 Watch::Key {
@@ -79,7 +79,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    pub(super) async fn execute(&mut self) -> Result<PendingReply, Reply> {
+    pub(super) async fn on_exec(&mut self) -> Result<PendingReply, Reply> {
         let transaction = self.transaction.take();
         let transaction = transaction.ok_or_else(|| Reply::error("EXEC without MULTI"))?;
         let aborted =
@@ -88,7 +88,7 @@ impl RedisSession {
             _ if transaction.is_broken => return Err(aborted("of previous errors")),
             Watch::Failed => return Err(aborted("its WATCH failed")),
             Watch::Key { database, .. } if database != self.client.database => {
-                return Err(several_keys("and WATCH was in another database"));
+                return Err(multi_key_error("and WATCH was in another database"));
             }
             Watch::Key {
                 key,
@@ -96,7 +96,7 @@ impl RedisSession {
                 bucket_id,
                 ..
             } => {
-                let database = self.database().await?;
+                let database = self.selected_database().await?;
                 if self
                     .frontend
                     .keys
@@ -118,16 +118,18 @@ impl RedisSession {
         } = transaction;
         // The grant may have been narrowed since the commands were queued.
         for Queued { command, words, .. } in &queued {
-            self.permitted(command, words)?;
-            self.database_role = self.database_role.max(database_role(command, words));
+            self.authorize_command(command, words)?;
+            self.database_role = self
+                .database_role
+                .max(required_database_role(command, words));
         }
         let Some(key) = key.or(watched).filter(|_| !is_batch) else {
-            return self.batch(queued).await;
+            return self.run_batch(queued).await;
         };
-        let database = self.database().await?;
+        let database = self.selected_database().await?;
         database.kind.check_plain("multi")?;
         check_key(&key)?;
-        let steps = self.steps(&database, &queued).await;
+        let steps = self.to_key_commands(&database, &queued).await;
         let receiver =
             self.frontend
                 .keys
@@ -135,7 +137,7 @@ impl RedisSession {
         if queued.iter().all(|one| one.key.is_some()) {
             return Ok(PendingReply::All(receiver));
         }
-        let (stepped, held) = replies(receiver).await;
+        let (stepped, held) = await_replies(receiver).await;
         let (Some(stepped), Some(mut held)) = (stepped?, held) else {
             return Ok(PendingReply::Ready(Reply::NilArray));
         };
@@ -146,16 +148,16 @@ impl RedisSession {
         for one in queued {
             all.push(match one.key {
                 Some(_) => stepped.next().unwrap_or(Reply::Nil),
-                None => self.alone(one, &mut room, &mut held).await,
+                None => self.run_ungrouped_command(one, &mut room, &mut held).await,
             });
         }
         Ok(PendingReply::Held(Reply::Array(all), held))
     }
 
     /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
-    async fn batch(&mut self, queued: Vec<Queued>) -> Result<PendingReply, Reply> {
+    async fn run_batch(&mut self, queued: Vec<Queued>) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
-            self.database().await?.kind.check_plain("multi")?;
+            self.selected_database().await?.kind.check_plain("multi")?;
         }
         let count = queued.len();
         let mut left = queued.into_iter().peekable();
@@ -175,15 +177,18 @@ impl RedisSession {
                 while let Some(next) = left.next_if(|next| next.key.as_ref() == Some(&key)) {
                     group.push(next);
                 }
-                let done = self.group(key, &group, room, &held).await;
+                let done = self.run_same_key_group(key, &group, room, &held).await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
                 let bytes = all[before..].iter().map(Reply::bytes).sum();
                 held.grow(bytes);
                 room = room.saturating_sub(bytes);
             } else {
-                all.push(self.alone(first, &mut room, &mut held).await);
+                all.push(
+                    self.run_ungrouped_command(first, &mut room, &mut held)
+                        .await,
+                );
             }
-            if all[before..].iter().any(is_failure) {
+            if all[before..].iter().any(is_cluster_error) {
                 break;
             }
         }
@@ -194,7 +199,7 @@ impl RedisSession {
         Ok(PendingReply::Held(Reply::Array(all), held))
     }
 
-    async fn group(
+    async fn run_same_key_group(
         &self,
         key: Bytes,
         group: &[Queued],
@@ -203,17 +208,17 @@ impl RedisSession {
     ) -> Result<Vec<Reply>, Reply> {
         self.check_batch_may_continue(room, held).await?;
         check_key(&key)?;
-        let database = self.database().await?;
-        let steps = self.steps(&database, group).await;
+        let database = self.selected_database().await?;
+        let steps = self.to_key_commands(&database, group).await;
         let receiver =
             self.frontend
                 .keys
                 .submit(&self.caller, &database, Name::plain(key), steps, None);
-        Ok(replies(receiver).await.0?.unwrap_or_default())
+        Ok(await_replies(receiver).await.0?.unwrap_or_default())
     }
 
     /// Runs a command that is no step on one key, and moves the size of its reply from `room` to `held`.
-    async fn alone(
+    async fn run_ungrouped_command(
         &mut self,
         Queued { command, words, .. }: Queued,
         room: &mut usize,
@@ -223,7 +228,10 @@ impl RedisSession {
             Ok(()) => self.dispatch(command, &words, Nesting::InTransaction).await,
             Err(error) => Err(error),
         };
-        let (reply, _) = begun.unwrap_or_else(PendingReply::Ready).reply().await;
+        let (reply, _) = begun
+            .unwrap_or_else(PendingReply::Ready)
+            .await_reply()
+            .await;
         held.grow(reply.bytes());
         *room = room.saturating_sub(reply.bytes());
         reply
@@ -235,22 +243,22 @@ impl RedisSession {
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.frontend.await_room(&self.caller, held).await?;
+        self.frontend.await_reply_memory(&self.caller, held).await?;
         self.check_may_continue()
     }
 
     /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.
-    async fn steps(&self, database: &Database, queued: &[Queued]) -> Vec<KeyCommand> {
+    async fn to_key_commands(&self, database: &Database, queued: &[Queued]) -> Vec<KeyCommand> {
         let mut steps = Vec::with_capacity(queued.len());
         for Queued { command, words, .. } in queued.iter().filter(|one| one.key.is_some()) {
-            let step = self.step(database, command, &words[1..]).await;
+            let step = self.to_key_command(database, command, &words[1..]).await;
             let failing = |error: Reply| KeyCommand::custom(false, 0, move |_, _| error.clone());
             steps.push(step.unwrap_or_else(failing));
         }
         steps
     }
 
-    async fn step(
+    async fn to_key_command(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -260,12 +268,12 @@ impl RedisSession {
         if let Handler::Pop(pop) = command.handler {
             BlockingPop::arguments(rest).map(|_| pop.attempt(rest[0].clone()))
         } else if let Handler::Script(source) = command.handler {
-            let (_, step) = self.script(command, source, rest).await?;
+            let (_, step) = self.prepare_script(command, source, rest).await?;
             Ok(step)
         } else {
             command
                 .step(&rest[1..])
-                .ok_or_else(|| not_in_transaction(command))
+                .ok_or_else(|| not_in_multi_error(command))
         }
     }
 }

@@ -53,7 +53,7 @@ impl<K: Hash + Eq, V: Clone> FairCache<K, V> {
     }
 
     /// Drops the entries of one user.
-    pub(super) fn forget(&mut self, user: &str) {
+    pub(super) fn remove_user(&mut self, user: &str) {
         self.users.remove(user);
     }
 }
@@ -71,7 +71,7 @@ mod tests {
             cache.put("flood", key, (), 1);
         }
         assert!(cache.get("flood", &94).is_none() && cache.get("flood", &95).is_some());
-        cache.forget("flood");
+        cache.remove_user("flood");
         assert!(cache.get("shop", &0).is_some() && cache.get("flood", &100).is_none());
     }
 }

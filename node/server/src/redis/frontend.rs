@@ -27,7 +27,7 @@ use crate::{
     memory::pool::{ByteLease, BytePool, SMALL_BYTES},
     net::{
         address::OwnAddress,
-        buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
+        buffers::{MEMORY_WAIT, refuse_for_memory, reserve_with_timeout},
     },
 };
 
@@ -95,7 +95,7 @@ impl RedisFrontend {
         stop: CancellationToken,
     ) -> Self {
         let counting = host.clone();
-        let refused = move |limit| counting.metrics.refused(limit);
+        let refused = move |limit| counting.metrics.count_refused(limit);
         let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
         Self {
             channels: Arc::new(Channels::new(host.buffers.budget, refused)),
@@ -105,7 +105,7 @@ impl RedisFrontend {
             wait_queues: WaitQueues::new(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
-            pages: host.buffers.answers.part(PAGE_PARTS),
+            pages: host.buffers.answers.sub_pool(PAGE_PARTS),
             plaintext,
             multi,
             pipeline,
@@ -127,9 +127,9 @@ impl RedisFrontend {
     }
 
     /// The most bytes of unanswered commands, or of their estimated replies, on one connection.
-    pub(super) fn window(&self) -> usize {
+    pub(super) fn pipeline_window(&self) -> usize {
         let budget = self.host.buffers.budget;
-        budget.client_window(self.host.connections.served(Port::Redis))
+        budget.client_window(self.host.connections.authenticated_count(Port::Redis))
     }
 
     /// The most bytes of the reply to a command on many keys.
@@ -139,15 +139,15 @@ impl RedisFrontend {
 
     /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
     /// for answers is full, and then fails.
-    pub(super) async fn await_room(
+    pub(super) async fn await_reply_memory(
         &self,
         caller: &RedisCaller,
         held: &ByteLease,
     ) -> Result<(), Reply> {
         let answers = &self.host.buffers.answers.of(&caller.user);
         if SMALL_BYTES < held.bytes() && answers.is_full() {
-            let room = reserve_in_time(answers, held.bytes()).await;
-            room.ok_or_else(|| self.no_room())?;
+            let room = reserve_with_timeout(answers, held.bytes()).await;
+            room.ok_or_else(|| self.no_memory_error())?;
         }
         Ok(())
     }
@@ -155,7 +155,11 @@ impl RedisFrontend {
     /// Detects a deadlock on memory: completes once some time has passed, the memory for answers is full,
     /// and the caller `holds` some. Commands that keep values while they wait for more block each other, and
     /// every other request. So they give up before those others are refused.
-    pub(super) async fn memory_deadlock(&self, caller: &RedisCaller, holds: impl Fn() -> bool) {
+    pub(super) async fn until_memory_deadlock(
+        &self,
+        caller: &RedisCaller,
+        holds: impl Fn() -> bool,
+    ) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
             if self.host.buffers.answers.of(&caller.user).is_full() && holds() {
@@ -165,16 +169,16 @@ impl RedisFrontend {
     }
 
     /// Returns the error for a reply that finds no memory.
-    pub(super) fn no_room(&self) -> Reply {
-        reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics))
+    pub(super) fn no_memory_error(&self) -> Reply {
+        reply_of(&refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.
-    pub(super) fn check_reply(&self, bytes: usize) -> Result<(), Reply> {
+    pub(super) fn check_reply_size(&self, bytes: usize) -> Result<(), Reply> {
         if bytes <= self.reply_bytes_max() {
             return Ok(());
         }
-        self.host.metrics.refused(Limit::AnswerBytes);
+        self.host.metrics.count_refused(Limit::AnswerBytes);
         let most = self.reply_bytes_max() >> 20;
         Err(Reply::error(&format!(
             "the reply would take over {most} MiB; ask for less at a time, or use SCAN"
@@ -183,11 +187,11 @@ impl RedisFrontend {
 
     /// Completes when the connections that are open now have to close: the node stops, is drained, or
     /// has lost its quorum. A connection makes this future once, so that it misses none of these.
-    pub(super) fn closing(&self) -> WaitForCancellationFutureOwned {
-        self.readiness.closing().cancelled_owned()
+    pub(super) fn until_closing(&self) -> WaitForCancellationFutureOwned {
+        self.readiness.closing_token().cancelled_owned()
     }
 
-    pub(super) fn next_session(&self) -> u64 {
+    pub(super) fn next_session_id(&self) -> u64 {
         self.sessions.fetch_add(1, Ordering::Relaxed) + 1
     }
 }

@@ -14,12 +14,12 @@ use crate::memory::pool::BytePool;
 const WAITING_BYTES: usize = 128;
 
 /// Receives broadcasts until the node stops.
-pub(super) fn open(frontend: &Arc<RedisFrontend>) {
+pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let (arrived, mut waiting) = mpsc::unbounded_channel();
     let pool = BytePool::new(frontend.host.buffers.budget.relay_bytes());
     // The host must not keep the front end alive, which keeps the host alive.
     let weak = Arc::downgrade(frontend);
-    frontend.host.receive_broadcasts(move |from, bytes| {
+    frontend.host.set_broadcast_handler(move |from, bytes| {
         let Some(frontend) = weak.upgrade() else {
             return;
         };
@@ -27,14 +27,14 @@ pub(super) fn open(frontend: &Arc<RedisFrontend>) {
         match Broadcast::decode(bytes) {
             Some(Broadcast::Published(_)) if frontend.channels.is_unused() => {}
             Some(Broadcast::Published(_)) if pool.is_full() => {
-                frontend.host.metrics.dropped("published");
+                frontend.host.metrics.count_dropped_message("published");
             }
             // Ignore a send error: the node stops.
             Some(Broadcast::Published(message)) => drop(arrived.send((message, pool.charge(size)))),
             Some(Broadcast::Claim { key, ticket }) => {
-                frontend.keys.contention.claimed(from, key, ticket);
+                frontend.keys.contention.on_peer_claim(from, key, ticket);
             }
-            Some(Broadcast::Release { key }) => frontend.keys.contention.released(from, key),
+            Some(Broadcast::Release { key }) => frontend.keys.contention.on_peer_release(from, key),
             None => drop(frontend.host.metrics.undecodable.inc()),
         }
     });

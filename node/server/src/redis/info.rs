@@ -27,14 +27,14 @@ impl InfoText {
 type Section = (&'static str, fn(&RedisFrontend, &mut InfoText));
 
 const SECTIONS: [Section; 8] = [
-    ("Server", server),
-    ("Clients", clients),
-    ("Memory", memory),
-    ("Persistence", persistence),
-    ("Stats", stats),
-    ("Replication", replication),
-    ("CPU", cpu),
-    ("Cluster", cluster),
+    ("Server", server_section),
+    ("Clients", clients_section),
+    ("Memory", memory_section),
+    ("Persistence", persistence_section),
+    ("Stats", stats_section),
+    ("Replication", replication_section),
+    ("CPU", cpu_section),
+    ("Cluster", cluster_section),
 ];
 
 /// Returns the named sections, or all if none is named.
@@ -55,7 +55,7 @@ pub(super) fn info(frontend: &RedisFrontend, names: &[Bytes]) -> String {
     wanted.map(section).collect::<Vec<_>>().join("\r\n")
 }
 
-fn server(frontend: &RedisFrontend, text: &mut InfoText) {
+fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let uptime = frontend.host.clock.mono().since(Instant::START).as_secs();
     text.field("redis_version", REDIS_VERSION);
     text.field("redis_mode", "standalone");
@@ -71,18 +71,18 @@ fn server(frontend: &RedisFrontend, text: &mut InfoText) {
     text.field("uptime_in_days", uptime / 86_400);
 }
 
-fn clients(frontend: &RedisFrontend, text: &mut InfoText) {
-    let most = frontend.host.connections.limits.of(Port::Redis);
+fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
+    let most = frontend.host.connections.limits.max_for_port(Port::Redis);
     text.field(
         "connected_clients",
-        frontend.host.connections.served(Port::Redis),
+        frontend.host.connections.authenticated_count(Port::Redis),
     );
     text.field("maxclients", most);
     text.field("blocked_clients", frontend.stats.blocked.load(Relaxed));
 }
 
-fn memory(frontend: &RedisFrontend, text: &mut InfoText) {
-    if let Some(bytes) = process::resident() {
+fn memory_section(frontend: &RedisFrontend, text: &mut InfoText) {
+    if let Some(bytes) = process::resident_memory() {
         let hundredths = (bytes as u64 * 100) >> 20;
         let human = format!("{}.{:02}M", hundredths / 100, hundredths % 100);
         text.field("used_memory", bytes);
@@ -95,15 +95,15 @@ fn memory(frontend: &RedisFrontend, text: &mut InfoText) {
     text.field("memory_budget", frontend.host.buffers.budget.total());
 }
 
-fn persistence(frontend: &RedisFrontend, text: &mut InfoText) {
-    let is_starting = frontend.host.service().stage == ServiceStage::Starting;
+fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {
+    let is_starting = frontend.host.service_status().stage == ServiceStage::Starting;
     text.field("loading", u8::from(is_starting));
     text.field("rdb_bgsave_in_progress", 0);
     text.field("aof_enabled", 1);
     text.field("aof_rewrite_in_progress", 0);
 }
 
-fn stats(frontend: &RedisFrontend, text: &mut InfoText) {
+fn stats_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let stats = &frontend.stats;
     text.field(
         "total_connections_received",
@@ -114,8 +114,8 @@ fn stats(frontend: &RedisFrontend, text: &mut InfoText) {
     text.field("evicted_keys", 0);
 }
 
-fn replication(frontend: &RedisFrontend, text: &mut InfoText) {
-    let service = frontend.host.service();
+fn replication_section(frontend: &RedisFrontend, text: &mut InfoText) {
+    let service = frontend.host.service_status();
     text.field("role", "master");
     text.field("connected_slaves", 0);
     text.field("ring_epoch", frontend.host.ring_epoch());
@@ -123,14 +123,14 @@ fn replication(frontend: &RedisFrontend, text: &mut InfoText) {
     text.field("ring_members_reached", service.reached);
 }
 
-fn cpu(_: &RedisFrontend, text: &mut InfoText) {
+fn cpu_section(_: &RedisFrontend, text: &mut InfoText) {
     if let Some((user, system)) = process::cpu_times() {
         text.field("used_cpu_sys", format!("{:.6}", system.as_secs_f64()));
         text.field("used_cpu_user", format!("{:.6}", user.as_secs_f64()));
     }
 }
 
-fn cluster(_: &RedisFrontend, text: &mut InfoText) {
+fn cluster_section(_: &RedisFrontend, text: &mut InfoText) {
     // At 1, libraries replace their plain client with one for Redis Cluster, and give up databases and
     // commands on several keys. Clients for Redis Cluster ask `CLUSTER SLOTS` instead.
     text.field("cluster_enabled", 0);

@@ -66,7 +66,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     /// Appends the next bytes to `buffer`. Cancel-safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> Result<(), InputEnd> {
         if let Some((piece, _lease)) = self.ahead.pop_front() {
-            self.ahead_bytes -= weight(&piece);
+            self.ahead_bytes -= memory_cost(&piece);
             buffer.extend_from_slice(&piece);
             return Ok(());
         }
@@ -78,7 +78,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 
     /// Runs `work`, and reads ahead whenever the connection is stalled meanwhile.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn read_ahead_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
             done = work => done,
@@ -93,7 +93,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 
     /// Waits for a reason to read ahead. Returns false if none can come.
-    async fn await_reason(&mut self, long: Instant) -> bool {
+    async fn until_read_ahead_needed(&mut self, long: Instant) -> bool {
         let is_little = self.ahead_bytes <= SMALL_BYTES;
         tokio::select! {
             biased;
@@ -105,7 +105,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     /// Never returns. Cancel-safe.
     async fn read_ahead<T>(&mut self) -> T {
         let long = Instant::now() + DISCONNECT_CHECK_AFTER;
-        while self.await_reason(long).await {
+        while self.until_read_ahead_needed(long).await {
             if self.end.is_some() {
                 self.left.cancel();
                 let _ = copy(&mut self.stream, &mut sink()).await;
@@ -128,8 +128,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
             let mut buffer = BytesMut::with_capacity(self.ahead_bytes.clamp(256, PIECE_BYTES));
             if let Ok(1..) = self.stream.read_buf(&mut buffer).await {
                 let piece = Bytes::copy_from_slice(&buffer);
-                let lease = self.pool.charge(weight(&piece));
-                self.ahead_bytes += weight(&piece);
+                let lease = self.pool.charge(memory_cost(&piece));
+                self.ahead_bytes += memory_cost(&piece);
                 self.ahead.push_back((piece, lease));
             } else {
                 self.end = Some(InputEnd::Closed);
@@ -140,7 +140,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 }
 
-const fn weight(piece: &Bytes) -> usize {
+const fn memory_cost(piece: &Bytes) -> usize {
     piece.len() + size_of::<(Bytes, ByteLease)>()
 }
 
@@ -182,7 +182,7 @@ mod tests {
             drop(client);
             left.cancelled().await;
         };
-        input.during(leave).await;
+        input.read_ahead_during(leave).await;
         assert_eq!(rest(&mut input).await, (sent[..].into(), InputEnd::Closed));
         assert_eq!(input.pool.used(), 0);
     }
@@ -192,7 +192,10 @@ mod tests {
         let (mut client, mut input, stalls) = input(50_000);
         let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
         let _stall = stalls.begin();
-        input.during(client.write_all(&sent)).await.unwrap();
+        input
+            .read_ahead_during(client.write_all(&sent))
+            .await
+            .unwrap();
         let (kept, end) = rest(&mut input).await;
         assert_eq!(end, InputEnd::Overflowed);
         assert!(sent.starts_with(&kept) && (40_000..60_000).contains(&kept.len()));

@@ -30,13 +30,13 @@ use tokio_util::task::TaskTracker;
 use super::{
     caller::RedisCaller,
     contention::{Attempt, Contention},
-    outbox::{Outcome, only},
-    quotas::{Quotas, SlowPermit, deadline, hold},
+    outbox::{Outcome, into_single_reply},
+    quotas::{Quotas, SlowPermit, deadline, try_reserve_replies},
 };
 use crate::{
     host::Host,
     memory::pool::{ByteLease, Permits},
-    net::buffers::no_memory,
+    net::buffers::refuse_for_memory,
 };
 
 /// How long a bucket's settings are cached.
@@ -76,7 +76,7 @@ struct ReplySender {
 }
 
 /// Returns the error for a response that does not fit its request.
-pub(super) fn unexpected() -> Reply {
+pub(super) fn unexpected_response() -> Reply {
     Reply::error("the node gave an unexpected answer")
 }
 
@@ -105,7 +105,7 @@ impl KeyQueues {
     pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
         let relay = host.clone();
         Self {
-            requests: Permits::new(host.buffers.budget.limits().requests_max / 3),
+            requests: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
             contention: Contention::new(move |broadcast| relay.broadcast(broadcast.encode())),
             quotas: Quotas::new(host.clone()),
             host,
@@ -124,7 +124,7 @@ impl KeyQueues {
     }
 
     /// Sends a request to the node within the quotas of the caller, whose session has checked its rights.
-    pub(super) async fn ask(
+    pub(super) async fn send_request(
         &self,
         caller: &RedisCaller,
         request: Request,
@@ -133,22 +133,23 @@ impl KeyQueues {
             Duration::from_millis(TIMEOUT_MS.into()),
             self.requests.acquire(&caller.user),
         );
-        let refused = |_| no_memory(Limit::RequestsInFlight, &self.host.metrics);
+        let refused = |_| refuse_for_memory(Limit::RequestsInFlight, &self.host.metrics);
         let _permit = permit.await.map_err(refused)?;
-        self.ask_as(&caller.principal(), request).await
+        self.send_request_as(&caller.principal(), request).await
     }
 
-    /// Like [`ask`](Self::ask), for a request that waits for a change. The node limits those by itself.
-    pub(super) async fn wait(
+    /// Like [`send_request`](Self::send_request), for a request that waits for a change. The node limits
+    /// those by itself.
+    pub(super) async fn send_wait_request(
         &self,
         caller: &RedisCaller,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        self.ask_as(&caller.principal(), request).await
+        self.send_request_as(&caller.principal(), request).await
     }
 
     /// True if the database is known to keep each key in one record.
-    pub(super) fn is_plain(&self, number: u32) -> bool {
+    pub(super) fn has_one_record_per_key(&self, number: u32) -> bool {
         let inner = self.inner();
         inner
             .databases
@@ -156,8 +157,12 @@ impl KeyQueues {
             .is_some_and(|(_, database)| !database.kind.is_sorted)
     }
 
-    async fn ask_as(&self, user: &Principal, request: Request) -> Result<Response, ErrorBody> {
-        match self.host.ask_paced(request, user).await {
+    async fn send_request_as(
+        &self,
+        user: &Principal,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
+        match self.host.reserve_and_submit(request, user).await {
             Ok(Response::Error(error)) => Err(error),
             Ok(response) => Ok(response),
             Err(_) => {
@@ -201,8 +206,9 @@ impl KeyQueues {
             hash_map::Entry::Vacant(vacant) => {
                 let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode)
-                    .holding(|waiter: &mut ReplySender, bytes| hold(&mut waiter.held, bytes));
+                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode).holding(
+                    |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.held, bytes),
+                );
                 vacant.insert(vec![job]);
                 self.tasks
                     .spawn(self.clone().run_queue(queue_key, queue, caller.clone()));
@@ -222,10 +228,10 @@ impl KeyQueues {
         loop {
             let steps = [step.clone()];
             let mut env = Env::new(self.random());
-            env.time_ms = self.host.time_ms();
+            env.time_ms = self.host.cluster_time_ms();
             let run = move || {
                 env.deadline = Some(deadline(slow.as_ref()));
-                let room = |bytes| hold(&mut held, bytes);
+                let room = |bytes| try_reserve_replies(&mut held, bytes);
                 (
                     attempt(&steps, &mut KeyState::default(), &mut env, room),
                     held,
@@ -233,10 +239,14 @@ impl KeyQueues {
                 )
             };
             let ran;
-            (ran, held, slow) = self.quotas.compute(&caller.user, run).await;
+            (ran, held, slow) = self.quotas.run_blocking(&caller.user, run).await;
             let supplied = match ran {
-                Ok(replies) => return Ok((only(replies), held)),
-                Err(shortage) => self.quotas.supply(caller, shortage, &mut held, slow).await,
+                Ok(replies) => return Ok((into_single_reply(replies), held)),
+                Err(shortage) => {
+                    self.quotas
+                        .await_resources(caller, shortage, &mut held, slow)
+                        .await
+                }
             };
             slow = supplied.map_err(|error| reply_of(&error))?;
         }
@@ -255,7 +265,7 @@ impl KeyQueues {
             .contention
             .contender(&queue_key.0, &queue_key.1, env.random());
         let mut slow: Option<SlowPermit> = None;
-        while let Some(jobs) = self.take(&queue_key, answer.is_none()) {
+        while let Some(jobs) = self.take_submissions(&queue_key, answer.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
@@ -270,16 +280,16 @@ impl KeyQueues {
                 .map(|first| first.caller.clone());
             let advance = move || {
                 env.deadline = is_heavy.then(|| deadline(slow.as_ref()));
-                env.time_ms = keys.host.time_ms();
+                env.time_ms = keys.host.cluster_time_ms();
                 (queue.advance(answer, &mut env), queue, env, slow)
             };
             let progress;
             (progress, queue, env, slow) = match payer {
-                Some(caller) => self.quotas.compute(&caller.user, advance).await,
+                Some(caller) => self.quotas.run_blocking(&caller.user, advance).await,
                 None => advance(),
             };
             if !progress.done.is_empty() {
-                contender.release();
+                contender.release_turn();
                 // The submission that had the permit is done.
                 slow = None;
             }
@@ -292,7 +302,7 @@ impl KeyQueues {
             if let Some((waiter, shortage)) = queue.deferred() {
                 match self
                     .quotas
-                    .supply(&waiter.caller, shortage, &mut waiter.held, had)
+                    .await_resources(&waiter.caller, shortage, &mut waiter.held, had)
                     .await
                 {
                     Ok(permit) => slow = permit,
@@ -305,14 +315,14 @@ impl KeyQueues {
             answer = match progress.ask {
                 Some(mut request) => {
                     if contender
-                        .wait(Attempt::of(&request, queue.conflicts()))
+                        .wait_for_turn(Attempt::for_request(&request, queue.conflicts()))
                         .await
                     {
                         request = queue.read_again().unwrap_or(request);
                     }
                     let caller = queue.first().map_or(&opener, |first| &first.caller).clone();
                     Some(
-                        self.ask(&caller, request)
+                        self.send_request(&caller, request)
                             .await
                             .unwrap_or_else(Response::Error),
                     )
@@ -324,7 +334,7 @@ impl KeyQueues {
 
     /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
     /// queue is idle; the key's task must then end.
-    fn take(
+    fn take_submissions(
         &self,
         queue_key: &BucketAndKey,
         is_idle: bool,
@@ -345,7 +355,7 @@ impl KeyQueues {
 
     /// Returns the bucket of a Redis database. Creates a missing bucket in strong mode, if the user has
     /// the role admin.
-    pub(super) async fn database(
+    pub(super) async fn get_or_create_database(
         &self,
         user: &Principal,
         number: u32,
@@ -357,7 +367,7 @@ impl KeyQueues {
         }
         let name = self.names[number as usize].clone();
         let show = || BucketRequest::Show { name: name.clone() };
-        let info = match self.bucket(user, show()).await {
+        let info = match self.send_bucket_request(user, show()).await {
             Err(error) if error.code == ErrorCode::UnknownBucket => {
                 let options = BucketOptions {
                     mode: Some(Mode::Strong),
@@ -365,12 +375,12 @@ impl KeyQueues {
                     ..BucketOptions::default()
                 };
                 match self
-                    .bucket(user, BucketChange::Create(options).of(&name))
+                    .send_bucket_request(user, BucketChange::Create(options).of(&name))
                     .await
                 {
                     // Another client has created the bucket meanwhile.
                     Err(error) if error.code == ErrorCode::Conflict => {
-                        self.bucket(user, show()).await
+                        self.send_bucket_request(user, show()).await
                     }
                     // This user may not create the bucket. Return an error instead of treating the database
                     // as empty: the bucket may exist, and this node may just not have heard of it yet.
@@ -410,24 +420,24 @@ impl KeyQueues {
         let name = database.bucket.clone();
         let request = BucketRequest::Show { name }.within(TIMEOUT_MS);
         let answer = self
-            .ask(caller, request)
+            .send_request(caller, request)
             .await
             .map_err(|error| reply_of(&error))?;
         let Response::Bucket(info) = answer else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
-        info.id.ok_or_else(unexpected)
+        info.id.ok_or_else(unexpected_response)
     }
 
     /// Returns the numbers of the databases whose buckets exist.
-    pub(super) async fn used(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
+    pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.within(TIMEOUT_MS);
         let answer = self
-            .ask(caller, request)
+            .send_request(caller, request)
             .await
             .map_err(|error| reply_of(&error))?;
         let Response::Buckets(buckets) = answer else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
         let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
         let used = (0..).zip(&self.names).filter(|(_, name)| exists(name));
@@ -438,12 +448,15 @@ impl KeyQueues {
         self.inner().env.random()
     }
 
-    async fn bucket(
+    async fn send_bucket_request(
         &self,
         user: &Principal,
         request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
-        let Response::Bucket(bucket) = self.ask_as(user, request.within(TIMEOUT_MS)).await? else {
+        let Response::Bucket(bucket) = self
+            .send_request_as(user, request.within(TIMEOUT_MS))
+            .await?
+        else {
             return Err(ErrorBody::new(
                 ErrorCode::Internal,
                 "the bucket cannot be read",

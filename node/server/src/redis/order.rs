@@ -15,7 +15,7 @@ pub(super) struct Footprint {
 impl Footprint {
     /// Returns the footprint of both, or `None` if `next` must wait: one of the two writes, and they are not
     /// in the same queue.
-    pub(super) fn and(&self, next: &Self) -> Option<Self> {
+    pub(super) fn try_merge(&self, next: &Self) -> Option<Self> {
         let key = self.key.clone().filter(|_| self.key == next.key);
         let writes = self.writes || next.writes;
         (key.is_some() || !writes).then_some(Self { key, writes })
@@ -32,11 +32,14 @@ mod tests {
             key: Some((0, key.into())),
             writes,
         };
-        assert_eq!(on("a", true).and(&on("a", false)), Some(on("a", true)));
-        assert_eq!(on("a", true).and(&on("b", false)), None);
-        assert_eq!(on("a", false).and(&on("b", true)), None);
-        let reads = on("a", false).and(&on("b", false)).unwrap();
-        assert!(reads.and(&on("c", false)).is_some());
-        assert_eq!(reads.and(&on("b", true)), None);
+        assert_eq!(
+            on("a", true).try_merge(&on("a", false)),
+            Some(on("a", true))
+        );
+        assert_eq!(on("a", true).try_merge(&on("b", false)), None);
+        assert_eq!(on("a", false).try_merge(&on("b", true)), None);
+        let reads = on("a", false).try_merge(&on("b", false)).unwrap();
+        assert!(reads.try_merge(&on("c", false)).is_some());
+        assert_eq!(reads.try_merge(&on("b", true)), None);
     }
 }

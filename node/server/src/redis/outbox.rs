@@ -32,18 +32,18 @@ pub(super) enum PendingReply {
 }
 
 /// Waits for the replies to the commands of one submission.
-pub(super) async fn replies(receiver: oneshot::Receiver<Outcome>) -> Outcome {
+pub(super) async fn await_replies(receiver: oneshot::Receiver<Outcome>) -> Outcome {
     let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
     receiver.await.unwrap_or_else(|_| (Err(gone()), None))
 }
 
 /// Waits for the reply to a single Redis command that was queued for its key.
-pub(super) async fn one(receiver: oneshot::Receiver<Outcome>) -> Reply {
-    only(replies(receiver).await.0)
+pub(super) async fn await_single_reply(receiver: oneshot::Receiver<Outcome>) -> Reply {
+    into_single_reply(await_replies(receiver).await.0)
 }
 
 /// Returns the reply to a submission of one command.
-pub(super) fn only(replies: Replies) -> Reply {
+pub(super) fn into_single_reply(replies: Replies) -> Reply {
     match replies {
         Ok(replies) => replies
             .and_then(|mut replies| replies.pop())
@@ -54,18 +54,18 @@ pub(super) fn only(replies: Replies) -> Reply {
 
 impl PendingReply {
     /// Waits for the reply. Its memory counts until the caller drops the lease.
-    pub(super) async fn reply(self) -> (Reply, Option<ByteLease>) {
+    pub(super) async fn await_reply(self) -> (Reply, Option<ByteLease>) {
         match self {
             Self::Ready(reply) => (reply, None),
             Self::Held(reply, held) => (reply, Some(held)),
             Self::One(receiver, joined) => {
-                let (replies, held) = replies(receiver).await;
+                let (replies, held) = await_replies(receiver).await;
                 match joined {
-                    Some(joined) => (join(vec![only(replies)], joined, false), held),
-                    None => (only(replies), held),
+                    Some(joined) => (join(vec![into_single_reply(replies)], joined, false), held),
+                    None => (into_single_reply(replies), held),
                 }
             }
-            Self::All(receiver) => match replies(receiver).await {
+            Self::All(receiver) => match await_replies(receiver).await {
                 (Ok(replies), held) => (replies.map_or(Reply::NilArray, Reply::Array), held),
                 (Err(error), _) => (error, None),
             },
@@ -121,7 +121,7 @@ impl Outbox {
     }
 
     /// Returns how many replies were ever queued.
-    pub(super) const fn sent(&self) -> u64 {
+    pub(super) const fn total_queued(&self) -> u64 {
         self.sent
     }
 
@@ -131,7 +131,7 @@ impl Outbox {
     }
 
     /// Returns the number of replies that the writer has not taken yet.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn queue_len(&self) -> usize {
         self.sender.max_capacity() - self.sender.capacity()
     }
 

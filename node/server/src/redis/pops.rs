@@ -21,10 +21,10 @@ use tokio::{task::yield_now, time::sleep};
 
 use super::{
     keys::Database,
-    outbox::one,
+    outbox::await_single_reply,
     session::{BLOCKED_BYTES_MAX, RedisSession},
 };
-use crate::net::buffers::no_memory;
+use crate::net::buffers::refuse_for_memory;
 
 /// The most keys of one blocking pop.
 const KEYS_MAX: usize = 256;
@@ -33,7 +33,7 @@ const KEYS_MAX: usize = 256;
 struct Blocked<'a>(&'a AtomicUsize);
 
 impl<'a> Blocked<'a> {
-    fn count(clients: &'a AtomicUsize) -> Self {
+    fn enter(clients: &'a AtomicUsize) -> Self {
         clients.fetch_add(1, Ordering::Relaxed);
         Self(clients)
     }
@@ -47,7 +47,7 @@ impl Drop for Blocked<'_> {
 
 impl RedisSession {
     /// Runs a blocking pop. It waits only if it `may_wait`: in a transaction it does not.
-    pub(super) async fn pop(
+    pub(super) async fn on_blocking_pop(
         &self,
         pop: BlockingPop,
         name: &str,
@@ -63,7 +63,7 @@ impl RedisSession {
             return Err(Reply::error(&message));
         }
         keys.iter().try_for_each(|key| check_key(key))?;
-        let database = self.database().await?;
+        let database = self.selected_database().await?;
         database.kind.check_plain(name)?;
         // Even the first attempt may take long, so the connection must notice from now on that its client
         // leaves. Yielding lets it see whether that has happened already.
@@ -71,20 +71,20 @@ impl RedisSession {
         yield_now().await;
         for key in keys {
             self.check_may_continue()?;
-            if let Some(reply) = self.attempt(&database, pop, key, may_wait).await {
+            if let Some(reply) = self.try_pop(&database, pop, key, may_wait).await {
                 return Ok(reply);
             }
         }
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let _blocked = Blocked::count(&self.frontend.stats.blocked);
+        let _blocked = Blocked::enter(&self.frontend.stats.blocked);
         self.wait_and_pop(&database, pop, keys, wait).await
     }
 
     /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
     /// for a client that has left by the time when the key has been read.
-    async fn attempt(
+    async fn try_pop(
         &self,
         database: &Database,
         pop: BlockingPop,
@@ -101,10 +101,13 @@ impl RedisSession {
             }
             take.run(entry, env)
         });
-        let reply = one(self
-            .frontend
-            .keys
-            .submit(&self.caller, database, name, vec![step], None))
+        let reply = await_single_reply(self.frontend.keys.submit(
+            &self.caller,
+            database,
+            name,
+            vec![step],
+            None,
+        ))
         .await;
         (reply != Reply::NilArray).then_some(reply)
     }
@@ -119,12 +122,17 @@ impl RedisSession {
         let frontend = &*self.frontend;
         let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many = || reply_of(&no_memory(Limit::Waiters, &frontend.host.metrics));
+            let too_many = || reply_of(&refuse_for_memory(Limit::Waiters, &frontend.host.metrics));
             let waiter = frontend
                 .wait_queues
-                .join(&self.caller.user, &database.bucket, key, pop.is_zset())
+                .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())
                 .ok_or_else(too_many)?;
-            waiters.push(waiter.ready(&frontend.keys, &self.caller, &frontend.readiness, false));
+            waiters.push(waiter.await_turn_and_value(
+                &frontend.keys,
+                &self.caller,
+                &frontend.readiness,
+                false,
+            ));
         }
         let mut over = pin!(async {
             match wait {
@@ -134,7 +142,7 @@ impl RedisSession {
         });
         let mut access_changes = frontend.host.access_changed.subscribe();
         loop {
-            self.check_database(self.client.database, Role::Write)?;
+            self.check_database_access(self.client.database, Role::Write)?;
             // Only the waiting is ever cancelled. A cancelled pop would lose its element.
             let waiter = tokio::select! {
                 biased;
@@ -146,13 +154,13 @@ impl RedisSession {
                 () = &mut over => return Ok(Reply::NilArray),
                 Some(waiter) = waiters.next() => waiter?,
             };
-            let has_wrong_type = match self.attempt(database, pop, waiter.key(), true).await {
+            let has_wrong_type = match self.try_pop(database, pop, waiter.key(), true).await {
                 // As in Redis, a value of another type does not end the waiting.
                 Some(Reply::Error(error)) if error.starts_with("WRONGTYPE") => true,
                 Some(reply) => return Ok(reply),
                 None => false,
             };
-            waiters.push(waiter.ready(
+            waiters.push(waiter.await_turn_and_value(
                 &frontend.keys,
                 &self.caller,
                 &frontend.readiness,

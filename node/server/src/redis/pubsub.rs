@@ -42,7 +42,7 @@ impl Subscriber {
     }
 
     /// Returns the subscribed channels and patterns.
-    pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
+    pub(super) fn subscribed_names(&self) -> impl Iterator<Item = &Bytes> {
         self.names.iter().flatten()
     }
 
@@ -52,7 +52,7 @@ impl Subscriber {
 
     /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
     /// tell the reply from a message. RESP3 allows all commands.
-    pub(super) fn refusal(&self, command: &CommandSpec) -> Option<Reply> {
+    pub(super) fn subscribed_mode_error(&self, command: &CommandSpec) -> Option<Reply> {
         if !self.is_subscribed() || command.has(Flag::Subscribed) {
             return None;
         }
@@ -75,12 +75,12 @@ impl Subscriber {
 
     /// Returns the token that is cancelled when too many messages are unread. The connection must then close
     /// at once and drop its pending replies, also if it is in the middle of a write.
-    pub(super) fn overflowed(&self) -> CancellationToken {
+    pub(super) fn overflow_token(&self) -> CancellationToken {
         self.overflowed.clone()
     }
 
     /// Waits for the next published message. Cancel-safe.
-    pub(super) async fn message(&mut self) -> Reply {
+    pub(super) async fn next_message(&mut self) -> Reply {
         if let Some((_, receiver)) = &mut self.mail
             && let Some(queued) = receiver.recv().await
         {
@@ -90,11 +90,11 @@ impl Subscriber {
     }
 
     /// Runs a command that subscribes or unsubscribes. Returns one confirmation for each name. The caller
-    /// must queue all replies before the next [`message`](Self::message).
+    /// must queue all replies before the next [`next_message`](Self::next_message).
     ///
     /// When a client unsubscribes, the waiting messages come first: after the confirmation, it would take
     /// them for the replies to its next commands.
-    pub(super) fn run(
+    pub(super) fn change_subscriptions(
         &mut self,
         name: &'static str,
         change: SubscriptionChange,
@@ -156,7 +156,7 @@ impl Subscriber {
             .filter(|name| !self.names[topic as usize].contains(*name));
         // A slice would keep the connection's whole buffer alive.
         let mut new: BTreeSet<_> = new.map(|name| Bytes::copy_from_slice(name)).collect();
-        let open = || self.channels.mailbox(self.overflowed.clone());
+        let open = || self.channels.create_mailbox(self.overflowed.clone());
         let (mailbox, _) = self.mail.get_or_insert_with(open);
         self.channels
             .subscribe(&self.user, mailbox, &mut self.weight, topic, &new)?;

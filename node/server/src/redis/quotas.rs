@@ -17,11 +17,11 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use super::caller::{RedisCaller, abandoned};
+use super::caller::{RedisCaller, client_gone_error};
 use crate::{
     host::Host,
     memory::pool::{ByteLease, BytePool, Permit, Permits},
-    net::buffers::{TINY_BYTES, no_memory, reserve_in_time},
+    net::buffers::{TINY_BYTES, refuse_for_memory, reserve_with_timeout},
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
@@ -60,14 +60,14 @@ impl Quotas {
             threads: Permits::new(THREADS_MAX),
             slow: Permits::new(SLOW_THREADS_MAX),
             slow_of_user: Permits::new(1),
-            replies: host.buffers.answers.part(REPLY_PARTS),
+            replies: host.buffers.answers.sub_pool(REPLY_PARTS),
             host,
         }
     }
 
     /// Runs expensive work on a blocking thread. On a thread that serves requests, the work could delay
     /// heartbeats, and peers would consider the node dead.
-    pub(super) async fn compute<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         user: &str,
         work: impl FnOnce() -> T + Send + 'static,
@@ -84,7 +84,7 @@ impl Quotas {
 
     /// Waits for what the last run has lacked. That run had the memory `held`, and the permit `slow`.
     /// Returns the permit for the next run, or an error if there is to be none.
-    pub(super) async fn supply(
+    pub(super) async fn await_resources(
         &self,
         caller: &RedisCaller,
         shortage: Shortage,
@@ -103,8 +103,9 @@ impl Quotas {
         if let Shortage::Memory(bytes) = shortage {
             // Runs that kept their memory while they wait for more would block each other.
             *held = caller.replies.charge(0);
-            let lease = reserve_in_time(&caller.replies, bytes).await;
-            *held = lease.ok_or_else(|| no_memory(Limit::AnswerBytes, &self.host.metrics))?;
+            let lease = reserve_with_timeout(&caller.replies, bytes).await;
+            *held =
+                lease.ok_or_else(|| refuse_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
         }
         if !is_slow {
             return Ok(None);
@@ -116,7 +117,7 @@ impl Quotas {
         let Some(permits) = caller.left.run_until_cancelled(turn).await else {
             // The connection's later writes must not take effect without this one.
             caller.ended.cancel();
-            return Err(abandoned());
+            return Err(client_gone_error());
         };
         Ok(Some(SlowPermit {
             left: caller.left.clone(),
@@ -126,7 +127,7 @@ impl Quotas {
 }
 
 /// Makes the lease cover replies of this size. Returns false if there is no room for them.
-pub(super) fn hold(held: &mut ByteLease, bytes: usize) -> bool {
+pub(super) fn try_reserve_replies(held: &mut ByteLease, bytes: usize) -> bool {
     bytes <= held.bytes().max(TINY_BYTES) || held.try_grow(bytes - held.bytes())
 }
 
@@ -140,7 +141,7 @@ pub(super) fn deadline(slow: Option<&SlowPermit>) -> Arc<dyn Deadline> {
     };
     Arc::new(ThreadDeadline {
         left: slow.map(|permit| permit.left.clone()),
-        end: thread_time() + time,
+        end: thread_cpu_time() + time,
         earliest: Mutex::new(Instant::now() + time),
     })
 }
@@ -173,13 +174,13 @@ impl Deadline for ThreadDeadline {
         if now < *earliest {
             return false;
         }
-        let left = self.end.saturating_sub(thread_time());
+        let left = self.end.saturating_sub(thread_cpu_time());
         *earliest = now + left;
         left.is_zero()
     }
 }
 
-fn thread_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
     time.map(Duration::from).unwrap_or_default()
 }

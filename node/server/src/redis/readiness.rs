@@ -73,32 +73,32 @@ impl Readiness {
         }
     }
 
-    fn token(&self) -> MutexGuard<'_, CancellationToken> {
+    fn lock_closing_token(&self) -> MutexGuard<'_, CancellationToken> {
         self.closing.lock().expect("a panic ends the process")
     }
 
     /// Returns the token that is cancelled when the connections that are open now have to close.
-    pub(super) fn closing(&self) -> CancellationToken {
-        self.token().clone()
+    pub(super) fn closing_token(&self) -> CancellationToken {
+        self.lock_closing_token().clone()
     }
 
     /// Returns the bucket of a database, if it exists.
-    pub(super) fn bucket(&self, database: u32) -> Option<BucketInfo> {
+    pub(super) fn database_bucket(&self, database: u32) -> Option<BucketInfo> {
         let name = &self.buckets[database as usize];
-        self.host.bucket(name).map(Arc::unwrap_or_clone)
+        self.host.bucket_info(name).map(Arc::unwrap_or_clone)
     }
 
     /// Fails with the reason why a client of this database should use another node.
     /// `None` gets the answer for a database whose bucket does not exist.
-    pub(super) fn check(&self, database: Option<u32>) -> Result<(), Reply> {
+    pub(super) fn check_database(&self, database: Option<u32>) -> Result<(), Reply> {
         let bucket = database.map(|number| &self.buckets[number as usize]);
         let buckets = bucket.map(std::slice::from_ref).unwrap_or_default();
-        self.check_buckets(self.host.service(), buckets)
+        self.check_buckets(self.host.service_status(), buckets)
     }
 
     /// Fails with the reason why every client should use another node.
-    pub(super) fn check_any(&self) -> Result<(), Reply> {
-        self.check_buckets(self.host.service(), &self.buckets)
+    pub(super) fn check_any_database(&self) -> Result<(), Reply> {
+        self.check_buckets(self.host.service_status(), &self.buckets)
     }
 
     fn check_buckets(&self, service: Service, buckets: &[String]) -> Result<(), Reply> {
@@ -118,7 +118,7 @@ impl Readiness {
     pub(super) fn check_quorum(&self, buckets: &[String]) -> Result<(), Reply> {
         let Service {
             members, reached, ..
-        } = self.host.service();
+        } = self.host.service_status();
         // The first command creates a missing bucket, which needs a majority of all members.
         if self
             .host
@@ -135,23 +135,23 @@ impl Readiness {
     }
 
     /// Follows the state of the node: tells the peers, and closes connections. Never returns.
-    pub(super) async fn watch(self: Arc<Self>) {
+    pub(super) async fn watch_node_state(self: Arc<Self>) {
         let mut was_ready = false;
         loop {
-            let service = self.host.service();
+            let service = self.host.service_status();
             let is_ready = self.check_buckets(service, &self.buckets).is_ok();
             if is_ready != was_ready {
-                let offer = self.address.offer().filter(|_| is_ready);
-                self.host.offer(ClientProtocol::Redis, offer);
+                let offer = self.address.advertised().filter(|_| is_ready);
+                self.host.advertise_address(ClientProtocol::Redis, offer);
             }
             let is_drained = service.stage == ServiceStage::Drained;
             let has_lost_quorum = was_ready && !is_ready && service.stage == ServiceStage::Ready;
             if is_drained || has_lost_quorum {
-                self.token().cancel();
+                self.lock_closing_token().cancel();
             }
             // The new token comes before the new listener, or the first connections would be closed.
-            if !is_drained && self.token().is_cancelled() {
-                *self.token() = self.stop.child_token();
+            if !is_drained && self.lock_closing_token().is_cancelled() {
+                *self.lock_closing_token() = self.stop.child_token();
             }
             self.is_drained
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);

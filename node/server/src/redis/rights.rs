@@ -19,7 +19,7 @@ use quorate_redis::{
 };
 use quorate_wire::ErrorBody;
 
-fn role_of(command: &CommandSpec, words: &[Bytes]) -> Role {
+fn required_role(command: &CommandSpec, words: &[Bytes]) -> Role {
     let may_write_elsewhere = command.scope == Scope::SourceDatabase && words.len() > 3;
     if command.writes() && !may_write_elsewhere {
         Role::Write
@@ -29,9 +29,9 @@ fn role_of(command: &CommandSpec, words: &[Bytes]) -> Role {
 }
 
 /// Returns the role that a command needs on the selected database, if it uses that.
-pub(super) fn database_role(command: &CommandSpec, words: &[Bytes]) -> Option<Role> {
+pub(super) fn required_database_role(command: &CommandSpec, words: &[Bytes]) -> Option<Role> {
     matches!(command.scope, Scope::Database | Scope::SourceDatabase)
-        .then(|| role_of(command, words))
+        .then(|| required_role(command, words))
 }
 
 /// Refuses a command that the user may not run. `bucket` is that of the selected database.
@@ -42,7 +42,7 @@ pub(super) fn check_command(
     command: &CommandSpec,
     words: &[Bytes],
 ) -> Result<(), Reply> {
-    let role = role_of(command, words);
+    let role = required_role(command, words);
     let check = |resource| access.check(user, Right::new(role, resource));
     let check_channels = |names: &[Bytes]| {
         names
@@ -76,14 +76,17 @@ pub(super) fn check_channel(
     role: Role,
     name: &[u8],
 ) -> Result<(), ErrorBody> {
-    access.check(user, Right::new(role, Resource::Bucket(&bucket_of(name))))
+    access.check(
+        user,
+        Right::new(role, Resource::Bucket(&channel_bucket(name))),
+    )
 }
 
 /// Returns the bucket whose grants hold for a channel: its name up to the first colon.
 ///
 /// That also suits a pattern. No name in a grant has a character that is special in a pattern. So a grant
 /// covers the result only if the pattern spells out the granted text, as every matching channel then does.
-fn bucket_of(channel: &[u8]) -> Cow<'_, str> {
+fn channel_bucket(channel: &[u8]) -> Cow<'_, str> {
     let head = &channel[..channel.len().min(BUCKET_NAME_BYTES_MAX + 1)];
     String::from_utf8_lossy(head.split(|byte| *byte == b':').next().unwrap_or(head))
 }

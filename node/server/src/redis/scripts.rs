@@ -20,7 +20,7 @@ use quorate_redis::{
 };
 
 use super::{
-    caller::{RedisCaller, abandoned},
+    caller::{RedisCaller, client_gone_error},
     fair_cache::FairCache,
     keys::KeyQueues,
     quotas::FIRST_SLICE,
@@ -54,12 +54,12 @@ impl SlowTime {
     }
 
     /// Returns the step that runs `call`.
-    pub(super) fn step(&self, caller: Arc<RedisCaller>, call: Call) -> KeyCommand {
+    pub(super) fn script_command(&self, caller: Arc<RedisCaller>, call: Call) -> KeyCommand {
         let spent_ms = self.0.clone();
         // Any script may be expensive, so none runs on a thread that serves requests.
         KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
             if !call.writes() && caller.left.is_cancelled() {
-                return reply_of(&abandoned());
+                return reply_of(&client_gone_error());
             }
             // An error would let the rest of a transaction take effect. This undoes all of it.
             if caller.ended.is_cancelled() {
@@ -127,7 +127,7 @@ impl Scripts {
         self.0.lock().expect("a panic ends the process")
     }
 
-    fn find(&self, user: &str, sha: &[u8]) -> Option<Arc<Script>> {
+    fn find_by_sha(&self, user: &str, sha: &[u8]) -> Option<Arc<Script>> {
         let sha = std::str::from_utf8(sha.get(..40).filter(|_| sha.len() == 40)?).ok()?;
         self.cache().get(user, &sha.to_ascii_lowercase())
     }
@@ -139,11 +139,11 @@ impl Scripts {
         source: &Bytes,
     ) -> Result<Arc<Script>, Reply> {
         let is_short = source.len() <= quorate_redis::script::SOURCE_BYTES_MAX;
-        if is_short && let Some(script) = self.find(user, sha_of(source).as_bytes()) {
+        if is_short && let Some(script) = self.find_by_sha(user, sha_of(source).as_bytes()) {
             return Ok(script);
         }
         let source = source.clone();
-        let script = Arc::new(keys.quotas.compute(user, || compile(source)).await?);
+        let script = Arc::new(keys.quotas.run_blocking(user, || compile(source)).await?);
         let bytes = ENTRY_BYTES + script.size();
         self.cache()
             .put(user, script.sha().to_owned(), script.clone(), bytes);
@@ -151,7 +151,7 @@ impl Scripts {
     }
 
     /// Reads `EVAL SCRIPT COUNT KEY... ARGUMENT...`, or one of its other forms.
-    pub(super) async fn call(
+    pub(super) async fn parse_eval(
         &self,
         keys: &KeyQueues,
         user: &str,
@@ -170,7 +170,7 @@ impl Scripts {
         let script = if source == ScriptSource::Sha {
             let unknown =
                 || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
-            self.find(user, &rest[0]).ok_or_else(unknown)?
+            self.find_by_sha(user, &rest[0]).ok_or_else(unknown)?
         } else {
             self.load(keys, user, &rest[0]).await?
         };
@@ -183,7 +183,7 @@ impl Scripts {
     }
 
     /// Answers `SCRIPT`.
-    pub(super) async fn answer(
+    pub(super) async fn on_script(
         &self,
         keys: &KeyQueues,
         user: &str,
@@ -197,7 +197,7 @@ impl Scripts {
             (b"exists", shas @ [_, ..]) => {
                 let known = shas
                     .iter()
-                    .map(|sha| Reply::flag(self.find(user, sha).is_some()));
+                    .map(|sha| Reply::flag(self.find_by_sha(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
             (b"flush", pace @ ([] | [_])) if pace.iter().all(is_flush_mode) => {
@@ -209,7 +209,7 @@ impl Scripts {
                 if role == Role::Admin {
                     *self.cache() = FairCache::new(CACHE_BYTES);
                 } else {
-                    self.cache().forget(user);
+                    self.cache().remove_user(user);
                 }
                 Ok(Reply::OK)
             }

@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     about::{self, ClientState},
-    caller::{RedisCaller, abandoned},
+    caller::{RedisCaller, client_gone_error},
     frontend::RedisFrontend,
     keys::Database,
     order::Footprint,
-    outbox::{Disconnect, Outbox, PendingReply, Stalls, one},
+    outbox::{Disconnect, Outbox, PendingReply, Stalls, await_single_reply},
     pubsub::Subscriber,
     rights,
     scripts::SlowTime,
@@ -84,7 +84,7 @@ fn error(message: &str) -> Reply {
     Reply::Error(message.to_owned())
 }
 
-fn unknown_user() -> Reply {
+fn noauth_error() -> Reply {
     error("NOAUTH Authentication required.")
 }
 
@@ -97,11 +97,11 @@ impl RedisSession {
         stalls: Stalls,
     ) -> Self {
         Self {
-            client: ClientState::new(frontend.next_session()),
+            client: ClientState::new(frontend.next_session_id()),
             access_changes: frontend.host.access_changed.subscribe(),
             database_role: None,
             subscriber: Subscriber::new(frontend.channels.clone()),
-            closing: frontend.readiness.closing(),
+            closing: frontend.readiness.closing_token(),
             caller: Arc::new(RedisCaller::new(
                 frontend.keys.quotas.replies.clone(),
                 &registration.closing,
@@ -122,7 +122,7 @@ impl RedisSession {
     }
 
     /// Returns the memory held by the commands queued since `MULTI`.
-    pub(super) fn held(&self) -> QueuedBytes {
+    pub(super) fn transaction_bytes(&self) -> QueuedBytes {
         self.transaction
             .as_ref()
             .map(|open| open.bytes)
@@ -135,27 +135,28 @@ impl RedisSession {
     }
 
     /// Queues a reply behind those of all earlier commands.
-    pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Disconnect> {
+    pub(super) async fn queue_reply(&mut self, reply: Reply) -> Result<(), Disconnect> {
         self.outbox
             .send(self.client.version, PendingReply::Ready(reply))
             .await
     }
 
     /// Checks and runs one Redis command, and queues its reply.
-    pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Disconnect> {
+    pub(super) async fn handle_command(&mut self, mut words: Words) -> Result<(), Disconnect> {
         if let Err(refusal) = self.check_subscriptions() {
-            self.answer(refusal).await?;
+            self.queue_reply(refusal).await?;
             return Err(Disconnect);
         }
         self.frontend.stats.count_command();
-        let command = match find(&words).and_then(|command| self.permitted(command, &words)) {
+        let command = match find(&words).and_then(|command| self.authorize_command(command, &words))
+        {
             Ok(command) => command,
             Err(refusal) => {
                 self.audit_refusal(&words, &refusal);
                 if let Some(transaction) = &mut self.transaction {
                     transaction.is_broken = true;
                 }
-                return self.answer(refusal).await;
+                return self.queue_reply(refusal).await;
             }
         };
         if let Some(open) = self
@@ -166,13 +167,15 @@ impl RedisSession {
             let queued = open.push(command, words, &self.watch, self.frontend.multi);
             open.is_broken |= queued.is_err();
             return self
-                .answer(queued.err().unwrap_or(Reply::Simple("QUEUED")))
+                .queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED")))
                 .await;
         }
         if let Handler::Subscription(change) = command.handler {
-            let replies = self.subscriber.run(command.name, change, &words[1..]);
+            let replies = self
+                .subscriber
+                .change_subscriptions(command.name, change, &words[1..]);
             for reply in replies.unwrap_or_else(|refusal| vec![refusal]) {
-                self.answer(reply).await?;
+                self.queue_reply(reply).await?;
             }
             return Ok(());
         }
@@ -184,9 +187,9 @@ impl RedisSession {
             return Err(Disconnect);
         }
         self.is_query = !command.writes() && !matches!(command.handler, Handler::Exec);
-        self.database_role = rights::database_role(command, &words);
+        self.database_role = rights::required_database_role(command, &words);
         self.began = Instant::now();
-        let begun = self.start(command, &words).await;
+        let begun = self.start_command(command, &words).await;
         let reply = begun
             .inspect_err(|error| self.audit_refusal(&words, error))
             .unwrap_or_else(PendingReply::Ready);
@@ -207,18 +210,18 @@ impl RedisSession {
             return Ok(());
         }
         self.subscriber
-            .names()
+            .subscribed_names()
             .try_for_each(|name| self.check_channel(name))
     }
 
     fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
         let user = self.principal()?;
-        rights::check_channel(&self.frontend.host.access(), user, Role::Read, name)
+        rights::check_channel(&self.frontend.host.access_table(), user, Role::Read, name)
             .map_err(|why| reply_of(&why))
     }
 
     /// Waits for the next published message. After an error the connection must close. Cancel-safe.
-    pub(super) async fn message(&mut self) -> Result<Reply, Reply> {
+    pub(super) async fn next_published_message(&mut self) -> Result<Reply, Reply> {
         let depends_on_grant =
             self.subscriber.is_subscribed() && self.user.as_ref().is_some_and(|user| user.scoped);
         loop {
@@ -228,14 +231,14 @@ impl RedisSession {
                 Ok(()) = self.access_changes.changed(), if depends_on_grant => {
                     self.access_changes.mark_changed();
                 }
-                message = self.subscriber.message() => return Ok(message),
+                message = self.subscriber.next_message() => return Ok(message),
             }
             self.check_subscriptions()?;
         }
     }
 
     /// Fails if the user may not act on this database with `role`.
-    pub(super) fn check_database(&self, number: u32, role: Role) -> Result<(), Reply> {
+    pub(super) fn check_database_access(&self, number: u32, role: Role) -> Result<(), Reply> {
         let user = self.principal()?;
         let right = Right::new(
             role,
@@ -243,7 +246,7 @@ impl RedisSession {
         );
         self.frontend
             .host
-            .access()
+            .access_table()
             .check(user, right)
             .map_err(|why| reply_of(&why))
     }
@@ -253,7 +256,7 @@ impl RedisSession {
         let mut reply = self
             .frontend
             .channels
-            .describe(&self.caller.user, rest)
+            .on_pubsub(&self.caller.user, rest)
             .await?;
         if let Reply::Array(parts) = &mut reply {
             parts.retain(
@@ -263,7 +266,7 @@ impl RedisSession {
         Ok(reply)
     }
 
-    pub(super) fn permitted(
+    pub(super) fn authorize_command(
         &self,
         command: &'static CommandSpec,
         words: &[Bytes],
@@ -273,17 +276,23 @@ impl RedisSession {
             self.frontend.scripts()?;
         }
         if self.client.version == 2
-            && let Some(refusal) = self.subscriber.refusal(command)
+            && let Some(refusal) = self.subscriber.subscribed_mode_error(command)
         {
             return Err(refusal);
         }
         match &self.user {
             _ if command.has(Flag::NoAuth) => Ok(command),
-            None => Err(unknown_user()),
+            None => Err(noauth_error()),
             Some(user) => {
                 let bucket = self.frontend.keys.bucket_name(self.client.database);
-                rights::check_command(&self.frontend.host.access(), user, bucket, command, words)
-                    .map(|()| command)
+                rights::check_command(
+                    &self.frontend.host.access_table(),
+                    user,
+                    bucket,
+                    command,
+                    words,
+                )
+                .map(|()| command)
             }
         }
     }
@@ -294,12 +303,12 @@ impl RedisSession {
             && (why.starts_with("NOPERM") || why.starts_with("NOAUTH"))
             && let Ok(command) = find(words)
         {
-            audit::refusal(self.user.as_ref(), &command.name.to_uppercase(), why);
+            audit::log_refusal(self.user.as_ref(), &command.name.to_uppercase(), why);
         }
     }
 
     /// Begins an entry of the audit log for this connection's user.
-    pub(super) fn audit(&self, action: String) -> Result<AuditEntry, Reply> {
+    pub(super) fn begin_audit_entry(&self, action: String) -> Result<AuditEntry, Reply> {
         Ok(AuditEntry::begin(self.principal()?, action))
     }
 
@@ -324,7 +333,9 @@ impl RedisSession {
             _ => return self.drain_pipeline().await,
         };
         // The members of a key in a sorted bucket have a queue each.
-        let key = key.filter(|key| check_key(key).is_ok() && self.frontend.keys.is_plain(database));
+        let key = key.filter(|key| {
+            check_key(key).is_ok() && self.frontend.keys.has_one_record_per_key(database)
+        });
         let mut footprint = Footprint {
             // An idle connection keeps this key, and must not keep the memory of its command.
             key: key.map(|key| (database, Bytes::copy_from_slice(key))),
@@ -334,12 +345,12 @@ impl RedisSession {
             && !self.outbox.has_completed(*until)
             && self.frontend.pipeline == RedisPipeline::InOrder
         {
-            match running.and(&footprint) {
+            match running.try_merge(&footprint) {
                 Some(both) => footprint = both,
                 None => self.drain_pipeline().await?,
             }
         }
-        self.running = Some((footprint, self.outbox.sent() + 1));
+        self.running = Some((footprint, self.outbox.total_queued() + 1));
         Ok(())
     }
 
@@ -354,7 +365,7 @@ impl RedisSession {
     }
 
     /// Returns the first key of a script, and the step that runs it.
-    pub(super) async fn script(
+    pub(super) async fn prepare_script(
         &self,
         command: &CommandSpec,
         source: ScriptSource,
@@ -363,7 +374,7 @@ impl RedisSession {
         let call = self
             .frontend
             .scripts()?
-            .call(
+            .parse_eval(
                 &self.frontend.keys,
                 &self.caller.user,
                 command,
@@ -373,7 +384,7 @@ impl RedisSession {
             .await?;
         Ok((
             call.keys.first().cloned(),
-            self.slow.step(self.caller.clone(), call),
+            self.slow.script_command(self.caller.clone(), call),
         ))
     }
 
@@ -381,13 +392,13 @@ impl RedisSession {
     /// node stops.
     pub(super) fn check_may_continue(&self) -> Result<(), Reply> {
         if let Some(role) = self.database_role {
-            self.check_database(self.client.database, role)?;
+            self.check_database_access(self.client.database, role)?;
         }
         if self.frontend.stop.is_cancelled() {
             return Err(error("TRYAGAIN the node stops"));
         }
         if self.is_query && self.caller.left.is_cancelled() {
-            return Err(reply_of(&abandoned()));
+            return Err(reply_of(&client_gone_error()));
         }
         if self.began.elapsed() > COMMAND_TIME {
             let seconds = COMMAND_TIME.as_secs();
@@ -400,7 +411,7 @@ impl RedisSession {
 
     /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
     /// step after an error, or when time or memory is used up. The replies then contain an error.
-    pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
+    pub(super) async fn run_steps(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let mut replies = Vec::new();
         let mut receivers = VecDeque::new();
         let mut bytes = 0;
@@ -416,7 +427,7 @@ impl RedisSession {
             .of(&self.caller.user)
             .charge(0);
         loop {
-            let width = (self.frontend.window() / COMMAND_BYTES).min(STEPS_MAX);
+            let width = (self.frontend.pipeline_window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed && receivers.len() < width && steps.len() > 0 {
                 if receivers.len() >= OWN_STEPS + permits.len() {
                     let Ok(permit) = self.frontend.steps.try_acquire() else {
@@ -440,28 +451,28 @@ impl RedisSession {
                     .iter_mut()
                     .rfind(|reply| matches!(reply, Reply::Bulk(_)))
                 {
-                    *last = held.attach(std::mem::take(last));
+                    *last = held.attach_to_bytes(std::mem::take(last));
                 }
                 return replies;
             };
             let holds = || SMALL_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
             let reply = tokio::select! {
                 biased;
-                reply = one(oldest) => reply,
-                () = self.frontend.memory_deadlock(&self.caller, holds), if !writes => {
-                    self.frontend.no_room()
+                reply = await_single_reply(oldest) => reply,
+                () = self.frontend.until_memory_deadlock(&self.caller, holds), if !writes => {
+                    self.frontend.no_memory_error()
                 }
             };
             // The reply's own size is bounded by that of the command, which is counted already.
             bytes += reply.bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
-            let mut go_on = self.frontend.check_reply(bytes);
+            let mut go_on = self.frontend.check_reply_size(bytes);
             if !has_failed
                 && let Reply::Bulk(value) = &reply
                 && value.len() <= TINY_BYTES
             {
                 held.grow(value.len());
-                go_on = go_on.and(self.frontend.await_room(&self.caller, &held).await);
+                go_on = go_on.and(self.frontend.await_reply_memory(&self.caller, &held).await);
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
@@ -482,8 +493,9 @@ impl RedisSession {
         }
     }
 
-    /// Runs a command without arguments on each of these records, like [`run`](Self::run).
-    pub(super) async fn run_on(
+    /// Runs a command without arguments on each of these records, like
+    /// [`run_steps`](Self::run_steps).
+    pub(super) async fn run_on_records(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -493,12 +505,12 @@ impl RedisSession {
         let steps = records
             .into_iter()
             .map(move |record| (record, step.clone()));
-        self.run(database, Box::new(steps)).await
+        self.run_steps(database, Box::new(steps)).await
     }
 
     /// Returns the bucket of the selected database.
-    pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
-        self.database_at(
+    pub(super) async fn selected_database(&self) -> Result<Arc<Database>, Reply> {
+        self.database_by_number(
             self.client.database,
             self.database_role.unwrap_or(Role::Read),
         )
@@ -506,15 +518,18 @@ impl RedisSession {
     }
 
     /// Returns the bucket of the database with this number, if the user may act on it with `role`.
-    pub(super) async fn database_at(
+    pub(super) async fn database_by_number(
         &self,
         number: u32,
         role: Role,
     ) -> Result<Arc<Database>, Reply> {
-        self.check_database(number, role)?;
+        self.check_database_access(number, role)?;
         self.check_ready()?;
         let user = self.principal()?;
-        self.frontend.keys.database(user, number).await
+        self.frontend
+            .keys
+            .get_or_create_database(user, number)
+            .await
     }
 
     /// Refuses a command that needs the cluster while the node starts. Commands that only change the state
@@ -532,7 +547,7 @@ impl RedisSession {
 
     /// Returns the authenticated user, or the error `NOAUTH`.
     pub(super) fn principal(&self) -> Result<&Principal, Reply> {
-        self.user.as_ref().ok_or_else(unknown_user)
+        self.user.as_ref().ok_or_else(noauth_error)
     }
 
     pub(super) fn reset(&mut self) -> Reply {
@@ -553,12 +568,16 @@ impl RedisSession {
             return Err(Reply::error("syntax error"));
         };
         let token = String::from_utf8_lossy(token);
-        let user = self.frontend.host.user_of_token(&token).map_err(|why| {
-            self.frontend
-                .host
-                .audit_refusal(&token, "AUTH", &why.to_string());
-            error("WRONGPASS invalid username-password pair or user is disabled.")
-        })?;
+        let user = self
+            .frontend
+            .host
+            .authenticate_token(&token)
+            .map_err(|why| {
+                self.frontend
+                    .host
+                    .audit_refusal(&token, "AUTH", &why.to_string());
+                error("WRONGPASS invalid username-password pair or user is disabled.")
+            })?;
         let principal = user.principal.clone();
         // Otherwise the subscriptions of the earlier user would outlive its revocation.
         if self
@@ -572,7 +591,7 @@ impl RedisSession {
             self.frontend
                 .host
                 .metrics
-                .refused(quorate_wire::Limit::RedisConnections);
+                .count_refused(quorate_wire::Limit::RedisConnections);
             self.frontend.stats.count_rejected();
             self.caller.ended.cancel();
             return Err(Reply::error("max number of clients reached"));
@@ -585,7 +604,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    pub(super) fn hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) fn on_hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let mut version = self.client.version;
         let mut rest = rest.iter();
         if let Some(wanted) = rest.next() {
@@ -613,10 +632,10 @@ impl RedisSession {
             return Err(error(message));
         }
         self.client.version = version;
-        Ok(about::greeting(&self.client))
+        Ok(about::hello_reply(&self.client))
     }
 
-    pub(super) fn select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
+    pub(super) fn on_select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
         let number = std::str::from_utf8(number)
             .ok()
             .and_then(|text| text.parse().ok());

@@ -18,7 +18,7 @@ pub(super) struct Stats {
 }
 
 /// Returns an id in the form that Redis gives to processes and nodes: 40 hex digits.
-pub(super) fn id_of(bytes: &[u8]) -> String {
+pub(super) fn redis_hex_id(bytes: &[u8]) -> String {
     HEXLOWER.encode(&blake3::hash(bytes).as_bytes()[..20])
 }
 
@@ -26,7 +26,7 @@ impl Stats {
     /// `seed` must differ in every process.
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            run_id: id_of(&seed.to_le_bytes()),
+            run_id: redis_hex_id(&seed.to_le_bytes()),
             ..Self::default()
         }
     }

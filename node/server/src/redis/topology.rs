@@ -14,7 +14,7 @@ use crc::{CRC_16_XMODEM, Crc};
 use quorate_redis::resp::Reply;
 use quorate_wire::Mode;
 
-use super::{frontend::RedisFrontend, stats::id_of};
+use super::{frontend::RedisFrontend, stats::redis_hex_id};
 use crate::host::service::ServiceStage;
 
 /// The number of hash slots of Redis Cluster.
@@ -33,12 +33,12 @@ struct ServingNode {
 }
 
 fn node_id(frontend: &RedisFrontend, name: &str) -> String {
-    id_of(&[&frontend.host.cluster.to_le_bytes(), name.as_bytes()].concat())
+    redis_hex_id(&[&frontend.host.cluster.to_le_bytes(), name.as_bytes()].concat())
 }
 
 /// Returns the serving nodes, at least one, in the order of their ids. Fails if the client should ask
 /// another node.
-fn serving(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
+fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
     let peer = |(name, address): (String, String)| {
         let (host, port) = address.rsplit_once(':')?;
         Some(ServingNode {
@@ -51,7 +51,7 @@ fn serving(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
     let peers = frontend.host.redis_peers().into_iter();
     let mut nodes: Vec<_> = peers.filter_map(peer).collect();
     let own = &frontend.readiness.address;
-    match frontend.readiness.check_any() {
+    match frontend.readiness.check_any_database() {
         Ok(()) => nodes.push(ServingNode {
             id: node_id(frontend, &frontend.host.name),
             host: own.host.clone(),
@@ -59,7 +59,9 @@ fn serving(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
             is_me: true,
         }),
         // A draining node knows the others well. One that starts or is cut off does not.
-        Err(_) if frontend.host.service().stage == ServiceStage::Draining && !nodes.is_empty() => {}
+        Err(_)
+            if frontend.host.service_status().stage == ServiceStage::Draining
+                && !nodes.is_empty() => {}
         Err(refusal) => return Err(refusal),
     }
     nodes.sort_unstable_by(|a, b| a.id.cmp(&b.id));
@@ -74,7 +76,7 @@ fn slot_ranges(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usi
 }
 
 /// Returns the hash slot of a key. If the key has a part in braces, only that part counts.
-fn slot(key: &[u8]) -> usize {
+fn hash_slot(key: &[u8]) -> usize {
     const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
         let rest = &key[open + 1..];
@@ -83,24 +85,24 @@ fn slot(key: &[u8]) -> usize {
     usize::from(CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))) % SLOTS
 }
 
-fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+fn map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     let pair = |(name, value)| (Reply::text(name), value);
     Reply::Map(fields.into_iter().map(pair).collect())
 }
 
 /// Answers `CLUSTER`.
-pub(super) fn cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn on_cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
     let epoch = frontend.host.ring_epoch();
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
-        (b"slots", []) => Ok(slots(&serving(frontend)?)),
-        (b"shards", []) => Ok(shards(&serving(frontend)?)),
-        (b"nodes", []) => Ok(Reply::text(node_lines(&serving(frontend)?, epoch))),
+        (b"slots", []) => Ok(slots_reply(&serving_nodes(frontend)?)),
+        (b"shards", []) => Ok(shards_reply(&serving_nodes(frontend)?)),
+        (b"nodes", []) => Ok(Reply::text(node_lines(&serving_nodes(frontend)?, epoch))),
         (b"info", []) => {
-            let count = serving(frontend).map_or(0, |nodes| nodes.len());
+            let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::text(cluster_info(count, epoch)))
         }
         (b"myid", []) => Ok(Reply::text(node_id(frontend, &frontend.host.name))),
-        (b"keyslot", [key]) => Ok(Reply::count(slot(key))),
+        (b"keyslot", [key]) => Ok(Reply::count(hash_slot(key))),
         _ => Err(Reply::error(
             "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; \
              the command quorate manages the cluster",
@@ -108,7 +110,7 @@ pub(super) fn cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply,
     }
 }
 
-fn slots(nodes: &[ServingNode]) -> Reply {
+fn slots_reply(nodes: &[ServingNode]) -> Reply {
     let range = |(node, first, last): (&ServingNode, _, _)| {
         let master = Reply::Array(vec![
             Reply::text(&node.host),
@@ -121,9 +123,9 @@ fn slots(nodes: &[ServingNode]) -> Reply {
     Reply::Array(slot_ranges(nodes).map(range).collect())
 }
 
-fn shards(nodes: &[ServingNode]) -> Reply {
+fn shards_reply(nodes: &[ServingNode]) -> Reply {
     let shard = |(node, first, last): (&ServingNode, _, _)| {
-        let master = map([
+        let master = map_reply([
             ("id", Reply::text(&node.id)),
             ("port", Reply::Integer(node.port.into())),
             ("ip", Reply::text(&node.host)),
@@ -133,7 +135,7 @@ fn shards(nodes: &[ServingNode]) -> Reply {
             ("health", Reply::text("online")),
         ]);
         let range = Reply::Array([first, last].map(Reply::count).into());
-        map([("slots", range), ("nodes", Reply::Array(vec![master]))])
+        map_reply([("slots", range), ("nodes", Reply::Array(vec![master]))])
     };
     Reply::Array(slot_ranges(nodes).map(shard).collect())
 }
@@ -171,8 +173,8 @@ fn cluster_info(nodes: usize, epoch: u64) -> String {
 }
 
 /// Answers `SENTINEL`.
-pub(super) fn sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
-    let nodes = serving(frontend)?;
+pub(super) fn on_sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let nodes = serving_nodes(frontend)?;
     let master = nodes.iter().find(|node| node.is_me).unwrap_or(&nodes[0]);
     let others = || nodes.iter().filter(|node| !node.is_me);
     let fields = |node: &ServingNode, name, flags| {
@@ -185,7 +187,7 @@ pub(super) fn sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply
         ]
     };
     let described = |name| {
-        map(fields(master, name, b"master").into_iter().chain([
+        map_reply(fields(master, name, b"master").into_iter().chain([
             ("role-reported", Reply::text("master")),
             ("num-slaves", Reply::text("0")),
             (
@@ -206,7 +208,8 @@ pub(super) fn sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply
         // Clients check that a replica calls itself one, and every node is a master.
         (b"replicas" | b"slaves", [_]) => Ok(Reply::Array(Vec::new())),
         (b"sentinels", [_]) => {
-            let other = |node: &ServingNode| map(fields(node, Reply::text(&node.id), b"sentinel"));
+            let other =
+                |node: &ServingNode| map_reply(fields(node, Reply::text(&node.id), b"sentinel"));
             Ok(Reply::Array(others().map(other).collect()))
         }
         _ => Err(Reply::error(
@@ -216,14 +219,14 @@ pub(super) fn sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply
 }
 
 /// Answers `ROLE`: a master without replicas.
-pub(super) fn role() -> Reply {
+pub(super) fn on_role() -> Reply {
     let replicas = Reply::Array(Vec::new());
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
 /// Answers `WAIT` at once, with the copies beyond the first that every acknowledged write to the database
 /// has. More copies usually follow, but no node reports them.
-pub(super) fn wait(
+pub(super) fn on_wait(
     frontend: &RedisFrontend,
     database: u32,
     rest: &[Bytes],
@@ -238,14 +241,17 @@ pub(super) fn wait(
     if number(&rest[1])? < 0 {
         return Err(Reply::error("timeout is negative"));
     }
-    let members = frontend.host.service().members;
-    let copies = frontend.readiness.bucket(database).map_or(0, |bucket| {
-        if bucket.mode == Mode::Strong {
-            usize::from(bucket.n).min(members) / 2 + 1
-        } else {
-            usize::from(bucket.w).min(members)
-        }
-    });
+    let members = frontend.host.service_status().members;
+    let copies = frontend
+        .readiness
+        .database_bucket(database)
+        .map_or(0, |bucket| {
+            if bucket.mode == Mode::Strong {
+                usize::from(bucket.n).min(members) / 2 + 1
+            } else {
+                usize::from(bucket.w).min(members)
+            }
+        });
     Ok(Reply::count(copies.saturating_sub(1)))
 }
 
@@ -277,11 +283,11 @@ mod tests {
 
     #[test]
     fn keys_have_the_slots_that_clients_compute() {
-        assert_eq!(slot(b"123456789"), 0x31c3);
-        assert_eq!(slot(b"foo"), 12_182);
-        assert_eq!(slot(b"a}{foo}{b}"), 12_182);
-        assert_ne!(slot(b"{}{foo}"), 12_182);
-        assert_ne!(slot(b"{foo"), 12_182);
+        assert_eq!(hash_slot(b"123456789"), 0x31c3);
+        assert_eq!(hash_slot(b"foo"), 12_182);
+        assert_eq!(hash_slot(b"a}{foo}{b}"), 12_182);
+        assert_ne!(hash_slot(b"{}{foo}"), 12_182);
+        assert_ne!(hash_slot(b"{foo"), 12_182);
     }
 
     #[test]

@@ -61,18 +61,18 @@ pub(super) struct Transaction {
 
 /// Returns the error for something that would need atomicity across keys. It is no `CROSSSLOT`, which would
 /// send people to hash tags.
-pub(super) fn several_keys(why: &str) -> Reply {
+pub(super) fn multi_key_error(why: &str) -> Reply {
     Reply::error(&format!(
         "only one key changes at a time, {why}; nothing was applied"
     ))
 }
 
 /// Returns the error for a command that changes several keys atomically in Redis.
-pub(super) fn cross_key(command: &CommandSpec) -> Reply {
-    several_keys(&format!("and '{}' changes several", command.name))
+pub(super) fn cross_key_error(command: &CommandSpec) -> Reply {
+    multi_key_error(&format!("and '{}' changes several", command.name))
 }
 
-pub(super) fn not_in_transaction(command: &CommandSpec) -> Reply {
+pub(super) fn not_in_multi_error(command: &CommandSpec) -> Reply {
     Reply::error(&format!(
         "'{}' is not possible in a transaction",
         command.name
@@ -89,10 +89,10 @@ impl Transaction {
         setting: RedisMulti,
     ) -> Result<(), Reply> {
         if command.has(Flag::NoMulti) {
-            return Err(not_in_transaction(command));
+            return Err(not_in_multi_error(command));
         }
         if let Handler::CrossKey = command.handler {
-            return Err(cross_key(command));
+            return Err(cross_key_error(command));
         }
         let bytes = held_by(&words);
         let words = if bytes <= SMALL_BYTES {
@@ -111,13 +111,13 @@ impl Transaction {
         match (self.is_batch, watch, setting) {
             (false, ..) | (true, Watch::Nothing, RedisMulti::InOrder) => {}
             (true, Watch::Nothing, RedisMulti::Refuse) => {
-                return Err(several_keys(
+                return Err(multi_key_error(
                     "and this transaction has several. If it need not be atomic, set \
                      redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
                 ));
             }
             (true, ..) => {
-                return Err(several_keys(
+                return Err(multi_key_error(
                     "so a transaction after WATCH has only the watched key",
                 ));
             }

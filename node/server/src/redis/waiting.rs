@@ -19,7 +19,7 @@ use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use super::{
     caller::RedisCaller,
-    keys::{KeyQueues, unexpected},
+    keys::{KeyQueues, unexpected_response},
     readiness::Readiness,
 };
 use crate::memory::pool::{Permit, Permits};
@@ -63,8 +63,8 @@ impl WaitQueues {
     pub(super) fn new() -> Self {
         Self {
             table: Mutex::default(),
-            keys: Permits::never_above(QUEUES_MAX),
-            waiters: Permits::never_above(WAITERS_MAX),
+            keys: Permits::with_hard_limit(QUEUES_MAX),
+            waiters: Permits::with_hard_limit(WAITERS_MAX),
         }
     }
 
@@ -73,7 +73,7 @@ impl WaitQueues {
     }
 
     /// Returns a waiter at the end of a key's wait queue. `None` if too many clients wait.
-    pub(super) fn join(
+    pub(super) fn enqueue_waiter(
         &self,
         user: &str,
         bucket: &str,
@@ -111,7 +111,7 @@ impl Waiter<'_> {
     /// Waits until this waiter is the first of its wait queue, and the key has a value. It stays the first
     /// until it is dropped, also if a client of another node takes the value. With `has_wrong_type`, the
     /// value that ended the last wait does not count. Fails if this node loses the bucket's quorum.
-    pub(super) async fn ready(
+    pub(super) async fn await_turn_and_value(
         mut self,
         keys: &KeyQueues,
         caller: &RedisCaller,
@@ -137,14 +137,14 @@ impl Waiter<'_> {
                 wait_ms: WAIT_MS,
                 timeout_ms: WAIT_MS + TIMEOUT_MS,
             }));
-            match keys.wait(caller, wait).await {
+            match keys.send_wait_request(caller, wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {
                     self.seen = got.context;
                     return Ok(self);
                 }
                 Ok(Response::Got(got)) => unless = got.context,
                 Ok(Response::Unchanged) => {}
-                Ok(_) => return Err(unexpected()),
+                Ok(_) => return Err(unexpected_response()),
                 Err(error)
                     if is_transient(error.code) || error.limit == Some(Limit::RequestsInFlight) =>
                 {
@@ -183,9 +183,14 @@ mod tests {
     #[test]
     fn a_full_table_refuses_new_keys_until_a_queue_empties() {
         let wait_queues = WaitQueues::new();
-        let join = |number: usize| wait_queues.join("flood", "b", &number.to_le_bytes(), false);
+        let join =
+            |number: usize| wait_queues.enqueue_waiter("flood", "b", &number.to_le_bytes(), false);
         let mut waiters: Vec<_> = (0..QUEUES_MAX).map_while(join).collect();
-        assert!(wait_queues.join("shop", "b", b"jobs", false).is_some());
+        assert!(
+            wait_queues
+                .enqueue_waiter("shop", "b", b"jobs", false)
+                .is_some()
+        );
         assert!(join(QUEUES_MAX).is_none() && join(0).is_some());
         waiters.pop();
         assert!(join(QUEUES_MAX).is_some());

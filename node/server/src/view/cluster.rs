@@ -81,7 +81,7 @@ impl<'a> SiteView<'a> {
                 up: own().filter(|node| node.state.is_alive()).count(),
                 lags: names
                     .iter()
-                    .filter_map(|other| lag(nodes, name, other))
+                    .filter_map(|other| lag_between_sites(nodes, name, other))
                     .collect(),
             }
         };
@@ -91,7 +91,7 @@ impl<'a> SiteView<'a> {
 
 /// Combines what the nodes of two sites report about each other. During a network partition, only one side
 /// answers.
-fn lag(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
+fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
     let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
         let lags = nodes
             .iter()

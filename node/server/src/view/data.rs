@@ -139,7 +139,7 @@ impl<'a> VersionView<'a> {
         }
     }
 
-    fn all(versions: &'a [Version]) -> Vec<Self> {
+    fn from_versions(versions: &'a [Version]) -> Vec<Self> {
         versions.iter().map(Self::new).collect()
     }
 }
@@ -177,7 +177,7 @@ impl<'a> ReadView<'a> {
         Self {
             key: BucketKeyView::new(bucket, key),
             found: !got.siblings.is_empty(),
-            siblings: VersionView::all(&got.siblings),
+            siblings: VersionView::from_versions(&got.siblings),
             replicas: Replicas {
                 asked: got.asked,
                 answered: got.answered,
@@ -218,7 +218,7 @@ impl<'a> ItemView<'a> {
             key: is_hit.then(|| KeyView::new(&item.key)),
             sort: (!is_hit || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
             context: Context::from_bytes(item.context.clone()).to_text(),
-            siblings: VersionView::all(&item.siblings),
+            siblings: VersionView::from_versions(&item.siblings),
             version: item.version,
         }
     }
@@ -254,7 +254,7 @@ impl<'a> WriteView<'a> {
             primaries: reply.primaries,
             hinted: reply.hinted,
             op_id: hex(&reply.op_id),
-            siblings: VersionView::all(&reply.siblings),
+            siblings: VersionView::from_versions(&reply.siblings),
             version: reply.version,
             value: reply.number,
         }
@@ -264,7 +264,7 @@ impl<'a> WriteView<'a> {
 /// The version vector of one replica's copy of a key: a counter for each actor.
 type ClockView<'a> = BTreeMap<&'a str, u64>;
 
-fn clock(entries: &[(String, u64)]) -> ClockView<'_> {
+fn clock_view(entries: &[(String, u64)]) -> ClockView<'_> {
     let entries = entries.iter().map(|(actor, n)| (actor.as_str(), *n));
     entries.collect()
 }
@@ -307,15 +307,15 @@ impl<'a> ExplainView<'a> {
             node: &replica.node,
             role: "primary",
             state: replica.state.as_str(),
-            versions: VersionView::all(&replica.versions),
-            clock: clock(&replica.clock),
+            versions: VersionView::from_versions(&replica.versions),
+            clock: clock_view(&replica.clock),
             agreement: replica.agreement.as_ref(),
         });
         let hints = reply.hints.iter().map(|hint| HintView {
             holder: &hint.holder,
             owner: &hint.owner,
-            versions: VersionView::all(&hint.versions),
-            clock: clock(&hint.clock),
+            versions: VersionView::from_versions(&hint.versions),
+            clock: clock_view(&hint.clock),
         });
         Self {
             key: BucketKeyView::new(bucket, key),

@@ -52,7 +52,7 @@ impl<'a> RingView<'a> {
     pub fn new(ring: &'a Ring, state: Phase) -> Self {
         let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
             partition,
-            replicas: replicas(ring, Partition(partition), Placement::ALL),
+            replicas: owner_names(ring, Partition(partition), Placement::ALL),
         });
         let nodes = ring.members().iter().map(|member| MemberView {
             name: &member.name,
@@ -95,8 +95,8 @@ impl PartitionView {
         let fallbacks = ring.fallbacks(partition, placement);
         Self {
             partition: partition.0,
-            replicas: replicas(ring, partition, placement),
-            fallbacks: fallbacks.map(|node| name(ring, node)).collect(),
+            replicas: owner_names(ring, partition, placement),
+            fallbacks: fallbacks.map(|node| node_name(ring, node)).collect(),
             token: None,
         }
     }
@@ -110,12 +110,12 @@ impl PartitionView {
     }
 }
 
-fn replicas(ring: &Ring, partition: Partition, placement: Placement) -> Vec<String> {
+fn owner_names(ring: &Ring, partition: Partition, placement: Placement) -> Vec<String> {
     let owners = ring.partition_owners(partition, placement);
-    owners.iter().map(|node| name(ring, *node)).collect()
+    owners.iter().map(|node| node_name(ring, *node)).collect()
 }
 
-fn name(ring: &Ring, node: NodeId) -> String {
+fn node_name(ring: &Ring, node: NodeId) -> String {
     ring.member(node)
         .map_or_else(|| node.to_string(), |member| member.name.clone())
 }
@@ -144,8 +144,8 @@ pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingVie
         let mut from = BTreeSet::new();
         let mut to = BTreeSet::new();
         for placement in placements {
-            let here = owners(&reading, partition, count, *placement);
-            let there = owners(&other, partition, count, *placement);
+            let here = overlapping_owners(&reading, partition, count, *placement);
+            let there = overlapping_owners(&other, partition, count, *placement);
             from.extend(here.difference(&there).map(name));
             to.extend(there.difference(&here).map(name));
         }
@@ -163,7 +163,12 @@ pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingVie
 
 /// Divides the token space into `count` partitions, and returns the nodes that own any part of
 /// partition number `partition` in `ring`. `ring` itself may have a different number of partitions.
-fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTreeSet<NodeId> {
+fn overlapping_owners(
+    ring: &Ring,
+    partition: u32,
+    count: u32,
+    placement: Placement,
+) -> BTreeSet<NodeId> {
     let own = u64::from(ring.partitions().count());
     let at = u64::from(partition);
     let count = u64::from(count);
@@ -312,12 +317,15 @@ mod tests {
         let fine = ring(&["n1", "n2"], 128);
         for partition in 0..64 {
             let halves = [2 * partition, 2 * partition + 1];
-            let both = halves.map(|half| owners(&fine, half, 128, Placement::new(1)));
+            let both = halves.map(|half| overlapping_owners(&fine, half, 128, Placement::new(1)));
             let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
-            assert_eq!(owners(&fine, partition, 64, Placement::new(1)), both);
             assert_eq!(
-                owners(&coarse, 2 * partition + 1, 128, Placement::new(1)),
-                owners(&coarse, partition, 64, Placement::new(1))
+                overlapping_owners(&fine, partition, 64, Placement::new(1)),
+                both
+            );
+            assert_eq!(
+                overlapping_owners(&coarse, 2 * partition + 1, 128, Placement::new(1)),
+                overlapping_owners(&coarse, partition, 64, Placement::new(1))
             );
         }
     }

@@ -20,7 +20,7 @@ impl Catalogue {
     }
 
     /// Dates the changes that follow: they are proposed for `epoch`, at `now_ms` in Unix milliseconds.
-    pub(crate) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
+    pub(crate) fn advance_history(&mut self, epoch: RingEpoch, now_ms: u64) {
         self.history.advance(epoch, now_ms);
     }
 
@@ -30,21 +30,21 @@ impl Catalogue {
         let mut is_raised = false;
         for entry in self.entries.values_mut() {
             if mode::of(&entry.info).numbers_versions {
-                entry.raise(&mut self.history, Some(ceiling));
+                entry.raise_version_floor(&mut self.history, Some(ceiling));
                 is_raised = true;
             }
         }
-        self.index();
+        self.rebuild_lookups();
         is_raised
     }
 
     /// Records that the change for `epoch` is forced.
-    pub(crate) fn record_force(&mut self, epoch: RingEpoch) {
-        self.history.record_force(epoch);
+    pub(crate) fn record_forced_change(&mut self, epoch: RingEpoch) {
+        self.history.record_forced_change(epoch);
     }
 
     /// Returns the epoch of the last forced change; zero if there was none.
-    pub(crate) const fn forced_in(&self) -> RingEpoch {
+    pub(crate) const fn last_forced_epoch(&self) -> RingEpoch {
         self.history.forced_in
     }
 

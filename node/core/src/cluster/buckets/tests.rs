@@ -148,14 +148,14 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 #[test]
 fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
     let mut catalogue = Catalogue::founding(3);
-    catalogue.advance(RingEpoch::new(3), 5_000);
+    catalogue.advance_history(RingEpoch::new(3), 5_000);
     assert_eq!(
         create_strong(&mut catalogue, "locks", Some(1 << 51)),
         Some(1 << 51)
     );
     catalogue.drop_bucket("locks").unwrap();
     let mut catalogue = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
-    catalogue.advance(RingEpoch::new(1_003), 0);
+    catalogue.advance_history(RingEpoch::new(1_003), 0);
     assert_eq!(
         create_strong(&mut catalogue, "locks", None),
         Some((1 << 51) + (1_000 << 32))
@@ -166,9 +166,9 @@ fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
 #[test]
 fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
     let mut catalogue = Catalogue::founding(3);
-    catalogue.advance(RingEpoch::new(3), 5);
+    catalogue.advance_history(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
-    forced.record_force(RingEpoch::new(3));
+    forced.record_forced_change(RingEpoch::new(3));
     assert_eq!(
         create_strong(&mut forced, "new", None),
         Some((67 << 32) + 5_000)
@@ -190,7 +190,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
 fn a_small_floor_stays_above_the_collected_versions() {
     let mut catalogue = Catalogue::founding(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.advance(RingEpoch::new(9), 0);
+    catalogue.advance_history(RingEpoch::new(9), 0);
     let options = BucketOptions {
         version_floor: Some(5),
         ..BucketOptions::default()
@@ -205,7 +205,7 @@ fn a_small_floor_stays_above_the_collected_versions() {
 fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
     let mut catalogue = Catalogue::founding(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.advance(RingEpoch::new(1_000_000), u64::MAX);
+    catalogue.advance_history(RingEpoch::new(1_000_000), u64::MAX);
     assert!(catalogue.raise_floors());
     assert!(catalogue.find("locks").unwrap().info.version_floor < Some(1 << 53));
     let options = BucketOptions {

@@ -89,9 +89,9 @@ fn a_name_belongs_to_the_node_that_is_up() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
     hear(cluster, 2);
-    let refused = cluster.welcome(out, &moved(2)).unwrap_err();
+    let refused = cluster.on_join_request(out, &moved(2)).unwrap_err();
     assert_eq!(refused.code, ErrorCode::Conflict);
-    cluster.welcome(out, &moved(3)).unwrap();
+    cluster.on_join_request(out, &moved(3)).unwrap();
     let known = cluster.routing_ring();
     assert_eq!(known.member(node(2)), Some(&member(2)));
     assert_eq!(known.member(node(3)), Some(&moved(3)), "nobody hears n3");
@@ -101,8 +101,8 @@ fn a_name_belongs_to_the_node_that_is_up() {
 fn a_pending_member_is_announced_to_all_others() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    let welcome = cluster.welcome(out, &member(9)).unwrap();
-    assert!(cluster.knows(node(9)));
+    let welcome = cluster.on_join_request(out, &member(9)).unwrap();
+    assert!(cluster.is_known_node(node(9)));
     assert!(cluster.config.member(node(9)).is_none(), "it owns nothing");
     let (_, told) = effects(out);
     assert_eq!(told.len(), 3);
@@ -113,12 +113,15 @@ fn a_pending_member_is_announced_to_all_others() {
 fn a_forgotten_node_returns_only_by_itself() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.welcome(out, &member(9)).unwrap();
-    cluster.forget(out, "n9").unwrap();
+    cluster.on_join_request(out, &member(9)).unwrap();
+    cluster.forget_node(out, "n9").unwrap();
     cluster.merge_members(out, &record(&member(9), 1));
-    assert!(!cluster.knows(node(9)), "n2 has not heard that it is gone");
-    cluster.welcome(out, &member(9)).unwrap();
-    assert!(cluster.knows(node(9)));
+    assert!(
+        !cluster.is_known_node(node(9)),
+        "n2 has not heard that it is gone"
+    );
+    cluster.on_join_request(out, &member(9)).unwrap();
+    assert!(cluster.is_known_node(node(9)));
 }
 
 #[test]
@@ -127,9 +130,9 @@ fn a_node_that_is_up_is_not_forgotten() {
     let Shared { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(9));
     hear(cluster, 9);
-    let refused = cluster.forget(out, "n9").unwrap_err();
+    let refused = cluster.forget_node(out, "n9").unwrap_err();
     assert_eq!(refused.code, ErrorCode::Conflict);
-    assert!(cluster.knows(node(9)));
+    assert!(cluster.is_known_node(node(9)));
 }
 
 #[test]
@@ -137,11 +140,11 @@ fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(8));
-    cluster.welcome(out, &member(9)).unwrap();
+    cluster.on_join_request(out, &member(9)).unwrap();
     hear(cluster, 8);
     cluster.now.mono = cluster.now.mono + cluster.limits.forget_after;
     cluster.expire_pending_members(out);
-    assert!(cluster.knows(node(8)) && !cluster.knows(node(9)));
+    assert!(cluster.is_known_node(node(8)) && !cluster.is_known_node(node(9)));
 }
 
 #[test]
@@ -151,11 +154,11 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
         let Shared { cluster, out, .. } = &mut shared;
         let mut left = settled(&cluster.config, &[1, 2]);
         left.dead.extend(dead.then_some(node(3)));
-        cluster.adopt(&Arc::new(left));
+        cluster.adopt_config(&Arc::new(left));
         let next = moving(&cluster.config, &[1, 2]);
-        let before = cluster.adopt(&Arc::new(next));
+        let before = cluster.adopt_config(&Arc::new(next));
         cluster.retain_departed_members(out, &before);
-        assert_eq!(cluster.knows(node(3)), !dead);
+        assert_eq!(cluster.is_known_node(node(3)), !dead);
     }
 }
 
@@ -163,23 +166,23 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
 fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.welcome(out, &member(4)).unwrap();
-    cluster.forget(out, "n4").unwrap();
+    cluster.on_join_request(out, &member(4)).unwrap();
+    cluster.forget_node(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
-        let before = cluster.adopt(&Arc::new(settled(&cluster.config, members)));
+        let before = cluster.adopt_config(&Arc::new(settled(&cluster.config, members)));
         cluster.retain_departed_members(out, &before);
     }
-    assert!(cluster.knows(node(4)), "it may still hold hints");
+    assert!(cluster.is_known_node(node(4)), "it may still hold hints");
 }
 
 #[test]
 fn a_pending_member_that_gets_a_place_keeps_its_address() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.welcome(out, &moved(4)).unwrap();
+    cluster.on_join_request(out, &moved(4)).unwrap();
     // The new ring still lists `n4` at its old address.
     let next = moving(&cluster.config, &[1, 2, 3, 4]);
-    let before = cluster.adopt(&Arc::new(next));
+    let before = cluster.adopt_config(&Arc::new(next));
     cluster.retain_departed_members(out, &before);
     assert!(cluster.pending_members.is_empty());
     let placed = cluster.config.member(node(4)).expect("it joins");

@@ -93,7 +93,7 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
     let out = &mut shared.out;
     out.persist(Vec::new(), Continuation::Adopt(Arc::new(second)));
     out.persist(Vec::new(), Continuation::Adopt(Arc::new(first)));
-    let newest = out.adopting().expect("two are being written");
+    let newest = out.config_being_stored().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
 }
 
@@ -101,9 +101,9 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
 fn a_copy_that_may_not_count_yet_is_reported_later() {
     let mut out = outbox();
     let durable = true;
-    out.delay(OpHandle(1), Done::Stored { durable });
+    out.delay_ack(OpHandle(1), Done::Stored { durable });
     assert!(out.poll_notice().is_none());
-    out.acknowledge();
+    out.release_delayed_acks();
     let told = out.poll_notice();
     assert!(matches!(
         told,
@@ -115,14 +115,14 @@ fn a_copy_that_may_not_count_yet_is_reported_later() {
 fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
     let mut out = outbox();
     let durable = true;
-    out.delay(OpHandle(1), Done::Stored { durable });
-    out.refuse_unacknowledged(Limit::Quarantining);
+    out.delay_ack(OpHandle(1), Done::Stored { durable });
+    out.fail_delayed_acks(Limit::Quarantining);
     let told = out.poll_notice();
     assert!(matches!(
         told,
         Some((OpHandle(1), Notice::Local(Done::Refused(_))))
     ));
-    out.acknowledge();
+    out.release_delayed_acks();
     assert!(out.poll_notice().is_none(), "it is reported once");
 }
 

@@ -28,7 +28,7 @@ impl TombstoneGc {
     /// Handles a tombstone GC message. If it is an acceptable fence (a request to refuse records
     /// read before now), returns the new GC epoch that the caller must store. `clean` is
     /// true if this node holds only records that it owns.
-    pub(crate) fn message(
+    pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
         clean: bool,
@@ -39,7 +39,7 @@ impl TombstoneGc {
         match body {
             GcMessage::Vote { epoch, .. } | GcMessage::Commit { epoch, .. } => {
                 let readiness = readiness(cx, epoch, clean);
-                self.voter.begin(cx, from, id, body, readiness);
+                self.voter.on_vote_or_commit(cx, from, id, body, readiness);
             }
             GcMessage::Fence {
                 epoch,
@@ -47,7 +47,7 @@ impl TombstoneGc {
                 gc_epoch,
             } => {
                 let readiness = readiness(cx, epoch, clean);
-                match self.voter.may_fence(cx, from, slot, gc_epoch, readiness) {
+                match self.voter.check_fence(cx, from, slot, gc_epoch, readiness) {
                     Ok(true) => {
                         let fence = Some((from, id, epoch));
                         return Some(GcEpochRaise {
@@ -64,7 +64,7 @@ impl TombstoneGc {
             GcMessage::Behind { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 let body = ReplyBody::Message(Message::Gc { id, body });
-                self.answer(cx, Reply { from, id, body });
+                self.on_reply(cx, Reply { from, id, body });
             }
         }
         None
@@ -72,7 +72,7 @@ impl TombstoneGc {
 
     /// Answers a GC request to raise the GC epoch, once the new value is on disk. `first` is true if this
     /// disk write is the one that raised it.
-    pub(crate) fn raised(
+    pub(crate) fn on_fence_stored(
         &mut self,
         cx: &mut Cx<'_>,
         clean: bool,
@@ -96,7 +96,7 @@ impl TombstoneGc {
                 GcReadiness::Good
             };
             if readiness == GcReadiness::Good {
-                self.voter.fenced(from, slot, gc_epoch);
+                self.voter.record_fence(from, slot, gc_epoch);
             }
             answer_fence(cx, from, id, readiness);
         }

@@ -44,7 +44,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     /// Counts the candidates of a scanned page, and queues the `proposal` of those that are due.
-    pub(crate) fn found(
+    pub(crate) fn enqueue_due(
         &mut self,
         candidates: Vec<GcCandidate>,
         proposal: impl Fn(&GcCandidate) -> Option<(u128, Goal)>,
@@ -74,7 +74,11 @@ impl Queue {
 
     /// Takes the candidates for the next GC round, from the first key-space slot after `last` that
     /// has any, at most `keys_max`. Wraps around.
-    pub(crate) fn take(&mut self, last: u8, keys_max: usize) -> Option<(u8, Vec<Candidate>)> {
+    pub(crate) fn take_next_batch(
+        &mut self,
+        last: u8,
+        keys_max: usize,
+    ) -> Option<(u8, Vec<Candidate>)> {
         let after = last.checked_add(1).into_iter();
         let mut after = after.flat_map(|next| self.waiting.range(next..));
         let slot = after.next().or_else(|| self.waiting.iter().next());
@@ -110,7 +114,7 @@ impl Queue {
         }
     }
 
-    pub(crate) const fn waiting(&self) -> usize {
+    pub(crate) const fn waiting_count(&self) -> usize {
         self.count
     }
 
@@ -152,13 +156,13 @@ mod tests {
         let many = (0..100).map(|key| candidate(3, key)).collect();
         queue.requeue(3, many);
         queue.requeue(255, vec![candidate(255, 0)]);
-        assert_eq!(queue.waiting(), 101);
-        let (slot, taken) = queue.take(0, 64).unwrap();
+        assert_eq!(queue.waiting_count(), 101);
+        let (slot, taken) = queue.take_next_batch(0, 64).unwrap();
         assert_eq!((slot, taken.len()), (3, 64));
-        assert_eq!(queue.take(3, 64).unwrap().0, 255);
-        let (slot, taken) = queue.take(255, 64).unwrap();
+        assert_eq!(queue.take_next_batch(3, 64).unwrap().0, 255);
+        let (slot, taken) = queue.take_next_batch(255, 64).unwrap();
         assert_eq!((slot, taken.len()), (3, 36));
-        assert!(queue.take(3, 64).is_none());
-        assert_eq!(queue.waiting(), 0);
+        assert!(queue.take_next_batch(3, 64).is_none());
+        assert_eq!(queue.waiting_count(), 0);
     }
 }

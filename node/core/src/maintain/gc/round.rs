@@ -98,29 +98,29 @@ impl TombstoneGc {
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
     /// `unclean` is a node that has left the ring and may still hold records to hand over; it blocks GC.
-    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
         let now = cx.now.mono;
         if now < self.next_timeout() {
             return;
         }
         let Some(round) = &mut self.round else {
-            return self.begin(cx, unclean);
+            return self.begin_round(cx, unclean);
         };
         if now < round.deadline {
             return round.calls.resend_if_due(cx);
         }
         let silent = round.calls.pending().next().unwrap_or(cx.cluster.me);
-        self.abandon(cx, silent, "does not answer");
+        self.abandon_round(cx, silent, "does not answer");
     }
 
     /// Abandons the current GC round, because answers under the previous ring no longer count.
-    pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn on_ring_changed(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
-            self.abandon(cx, cx.cluster.me, GcReadiness::Moving.as_str());
+            self.abandon_round(cx, cx.cluster.me, GcReadiness::Moving.as_str());
         }
     }
 
-    fn begin(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
+    fn begin_round(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
         self.next = cx.now.mono + IDLE_INTERVAL;
         let members: Vec<NodeId> = cx
             .cluster
@@ -129,7 +129,7 @@ impl TombstoneGc {
             .iter()
             .map(|member| member.id)
             .collect();
-        if self.candidates.waiting() == 0 || cx.cluster.config.phase != Phase::Stable {
+        if self.candidates.waiting_count() == 0 || cx.cluster.config.phase != Phase::Stable {
             return;
         }
         let up = |node: &&NodeId| {
@@ -137,17 +137,17 @@ impl TombstoneGc {
         };
         if let Some(down) = members.iter().find(|node| !up(node)) {
             self.next = cx.now.mono + BLOCKED_BACKOFF;
-            return self.is_blocked(cx, *down, "is not up");
+            return self.report_blocked(cx, *down, "is not up");
         }
         // A node outside the ring still has records to hand over, perhaps acknowledged writes.
         // After a GC round the owners would refuse these records as outdated, so wait.
         if let Some(node) = unclean {
             self.next = cx.now.mono + BLOCKED_BACKOFF;
-            return self.is_blocked(cx, node, UNCLEAN);
+            return self.report_blocked(cx, node, UNCLEAN);
         }
         let Some((slot, candidates)) = self
             .candidates
-            .take(self.last, cx.limits.replica_keys_max / 4)
+            .take_next_batch(self.last, cx.limits.replica_keys_max / 4)
         else {
             return;
         };
@@ -161,7 +161,8 @@ impl TombstoneGc {
                 continue;
             }
             if let Goal::Fold(base) = &mut candidate.goal {
-                let Some(number) = *number.get_or_insert_with(|| cx.replica.fold_number()) else {
+                let Some(number) = *number.get_or_insert_with(|| cx.replica.next_fold_number())
+                else {
                     continue;
                 };
                 base.round = FoldRound { epoch, number };
@@ -184,7 +185,7 @@ impl TombstoneGc {
     }
 
     /// Handles a member's answer to the vote, fence or commit request of the current GC round.
-    pub(crate) fn answer(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+    pub(crate) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         let Some(round) = &mut self.round else {
             return;
         };
@@ -205,7 +206,7 @@ impl TombstoneGc {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
-                let asked = round.keys_of(from).into_iter().zip(agreed);
+                let asked = round.keys_to_ask(from).into_iter().zip(agreed);
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
                     let record_key = round.keys[key].candidate.record_key.clone();
@@ -227,16 +228,16 @@ impl TombstoneGc {
             _ => return,
         };
         if readiness != GcReadiness::Good {
-            return self.abandon(cx, from, readiness.as_str());
+            return self.abandon_round(cx, from, readiness.as_str());
         }
         round.calls.record(from, ());
         if round.calls.is_complete() {
-            self.proceed(cx);
+            self.advance_round(cx);
         }
     }
 
     /// Starts the next step (fence or commit) of the GC round, once all members have answered.
-    fn proceed(&mut self, cx: &mut Cx<'_>) {
+    fn advance_round(&mut self, cx: &mut Cx<'_>) {
         let Some(round) = &mut self.round else {
             return;
         };
@@ -246,7 +247,7 @@ impl TombstoneGc {
             .keys
             .retain(|_| at.next().is_some_and(|at| !refused.contains(&at)));
         if round.keys.is_empty() {
-            return self.end(cx);
+            return self.end_round(cx);
         }
         match round.step {
             GcStep::Vote => {
@@ -267,11 +268,11 @@ impl TombstoneGc {
                 }
                 round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }
-            GcStep::Commit => self.end(cx),
+            GcStep::Commit => self.end_round(cx),
         }
     }
 
-    fn end(&mut self, cx: &mut Cx<'_>) {
+    fn end_round(&mut self, cx: &mut Cx<'_>) {
         self.blocked = None;
         let now = cx.now.mono;
         if let Some(round) = self.round.take() {
@@ -279,18 +280,21 @@ impl TombstoneGc {
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
             let travel = cx.cluster.gossip.round_trip_max() * 3;
-            self.next = now + cx.governor.pause(took.saturating_sub(travel)).max(took);
+            self.next = now
+                + cx.governor
+                    .untracked_pause(took.saturating_sub(travel))
+                    .max(took);
         }
     }
 
-    fn is_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
+    fn report_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
         if self.blocked.replace((node, why)) != Some((node, why)) {
             cx.out.event(Event::GcBlocked { node, why });
         }
     }
 
-    fn abandon(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
-        self.is_blocked(cx, node, why);
+    fn abandon_round(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
+        self.report_blocked(cx, node, why);
         let pause = cx.jitter(BLOCKED_BACKOFF);
         self.next = cx.now.mono + BLOCKED_BACKOFF / 2 + pause;
         if let Some(round) = self.round.take()
@@ -310,7 +314,7 @@ impl GcRound {
     }
 
     /// Returns the indexes of the keys about which the current step asks a member.
-    fn keys_of(&self, member: NodeId) -> Vec<usize> {
+    fn keys_to_ask(&self, member: NodeId) -> Vec<usize> {
         let only_folds = matches!(self.step, GcStep::VoteAgain);
         let is_asked = |key: &Key| key.owners.contains(&member) && (is_fold(key) || !only_folds);
         (0..self.keys.len())
@@ -329,7 +333,7 @@ impl GcRound {
         self.calls.restart();
         for member in members {
             self.calls
-                .ask(cx, member, self.request(&self.keys_of(member)));
+                .ask(cx, member, self.step_request(&self.keys_to_ask(member)));
         }
         let slowest = self.calls.asked().map(|node| cx.rpc_timeout(node)).max();
         // A member reads or writes many records before it answers.
@@ -338,7 +342,7 @@ impl GcRound {
         self.deadline = cx.now.mono + pause * 10;
     }
 
-    fn request(&self, keys: &[usize]) -> GcMessage {
+    fn step_request(&self, keys: &[usize]) -> GcMessage {
         let epoch = self.epoch;
         let slot = self.slot;
         let gc_epoch = self.gc_epoch;

@@ -20,7 +20,7 @@ fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
-pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
+pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     Some(touched_at_ms) <= cutoff_ms(cx)
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Go
         return None;
     }
     let is_deleted = state.is_all_tombstones();
-    if is_deleted && is_old(cx, state.touched_at_ms()) {
+    if is_deleted && is_past_tombstone_age(cx, state.touched_at_ms()) {
         return Some((digest(state), Goal::Collect));
     }
     match state.rules().compaction() {

@@ -52,7 +52,7 @@ fn scan(fixture: &mut Fixture, key: &str) {
         .parts
         .gc
         .candidates
-        .found(vec![found], |found| {
+        .enqueue_due(vec![found], |found| {
             Some((digest(&found.state), Goal::Collect))
         });
     fixture.pass(1_100);
@@ -188,7 +188,7 @@ fn folding() -> (Fixture, String) {
         .parts
         .gc
         .candidates
-        .found(vec![found], |_| proposed.clone());
+        .enqueue_due(vec![found], |_| proposed.clone());
     fixture.pass(1_100);
     for _ in ["vote", "fence"] {
         let mut questions = sent(&mut fixture);
@@ -483,7 +483,7 @@ fn a_scrub_that_begins_again_counts_tombstones_anew() {
             .node
             .parts
             .sync
-            .scrub(&fixture.node.shared.cx(), begin)
+            .on_scrub_request(&fixture.node.shared.cx(), begin)
     };
     // After a restart, the node begins a background scan by itself.
     fixture.restart();

@@ -9,7 +9,7 @@ use quorate_wire::Limit;
 
 use super::{
     queue::ROUND_KEYS_MAX,
-    rules::{holds_hint, is_old},
+    rules::{holds_hint, is_past_tombstone_age},
 };
 use crate::{
     effect::event::Event,
@@ -75,7 +75,7 @@ impl GcVoter {
 
     /// Starts answering a vote or a commit. If `TASKS_MAX` are in progress, drops the request; the
     /// initiator retries.
-    pub(crate) fn begin(
+    pub(crate) fn on_vote_or_commit(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -116,7 +116,7 @@ impl GcVoter {
                     floor: 0,
                     again,
                 };
-                self.start(cx, from, id, work, candidates);
+                self.submit_key_jobs(cx, from, id, work, candidates);
             }
             GcMessage::Commit {
                 slot,
@@ -132,7 +132,7 @@ impl GcVoter {
                 }
                 let done = 0;
                 let work = VoterWork::Commit { gc_epoch, done };
-                self.start(cx, from, id, work, candidates);
+                self.submit_key_jobs(cx, from, id, work, candidates);
             }
             GcMessage::Voted { .. }
             | GcMessage::Fence { .. }
@@ -142,7 +142,7 @@ impl GcVoter {
         }
     }
 
-    fn start(
+    fn submit_key_jobs(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -179,11 +179,17 @@ impl GcVoter {
             };
             cx.submit_for(Caller::Gc(task), &record_key, job);
         }
-        self.finish(cx, task);
+        self.reply_if_complete(cx, task);
     }
 
     /// Handles the local replica's result for one key of a GC vote or commit request.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, record_key: &RecordKey, done: Done) {
+    pub(crate) fn on_job_done(
+        &mut self,
+        cx: &mut Cx<'_>,
+        task: u64,
+        record_key: &RecordKey,
+        done: Done,
+    ) {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
@@ -212,19 +218,19 @@ impl GcVoter {
                 Done::Read(held),
             ) => {
                 let at = asked.binary_search_by(|asked| asked.record_key.cmp(record_key));
-                if at.is_ok_and(|at| agrees(cx, &held, &asked[at])) {
+                if at.is_ok_and(|at| agrees_to_collect(cx, &held, &asked[at])) {
                     agreed.insert(record_key.clone());
-                    let of_key = |version_set| floor_of(cx, record_key, version_set);
+                    let of_key = |version_set| min_gc_epoch_for(cx, record_key, version_set);
                     *floor = (*floor).max(held.version_set().map_or(0, of_key));
                 }
             }
             _ => {}
         }
         open.open = open.open.saturating_sub(1);
-        self.finish(cx, task);
+        self.reply_if_complete(cx, task);
     }
 
-    fn finish(&mut self, cx: &mut Cx<'_>, task: u64) {
+    fn reply_if_complete(&mut self, cx: &mut Cx<'_>, task: u64) {
         if self.tasks.get(&task).is_none_or(|task| task.open > 0) {
             return;
         }
@@ -253,7 +259,7 @@ impl GcVoter {
 
     /// Checks a GC request to raise the GC epoch of a slot. Returns true if it has to be stored, false if it
     /// is in force already, and `Err` to refuse.
-    pub(crate) fn may_fence(
+    pub(crate) fn check_fence(
         &self,
         cx: &Cx<'_>,
         from: NodeId,
@@ -278,25 +284,28 @@ impl GcVoter {
 
     /// Records that GC initiator `from` has raised the GC epoch of this slot of the key space. Call it once
     /// the new value is on disk.
-    pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn record_fence(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
         self.fenced.insert(slot, (from, gc_epoch));
     }
 }
 
 /// True if this node's record is identical to the one proposed for GC, and may be collected.
-fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
+fn agrees_to_collect(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let Held::Present(stored) = held else {
         return false;
     };
     let version_set = &stored.record.version_set;
     let ripe = match candidate.goal {
-        Goal::Collect => version_set.is_all_tombstones() && is_old(cx, version_set.touched_at_ms()),
+        Goal::Collect => {
+            version_set.is_all_tombstones()
+                && is_past_tombstone_age(cx, version_set.touched_at_ms())
+        }
         Goal::Compact => true,
         Goal::Fold(_) => false,
     };
     let epoch = cx.cluster.ring.epoch().get();
     !stored.record.has_open_round()
-        && floor_of(cx, &candidate.record_key, version_set) >> 32 <= epoch
+        && min_gc_epoch_for(cx, &candidate.record_key, version_set) >> 32 <= epoch
         && ripe
         && !stored.record.suspect
         && digest(version_set) == candidate.digest
@@ -305,7 +314,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
 /// Returns the lowest GC epoch under which this key may be collected: the larger of its Paxos round and its
 /// version, or zero if it is not strongly consistent. The version is taken relative to the bucket's version
 /// floor, because a recreated key starts at floor plus GC epoch.
-fn floor_of(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
+fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
     let stamp = version_set
         .ballot()
@@ -329,7 +338,7 @@ pub(crate) fn readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadine
         GcReadiness::Moving
     } else if cx.replica.lifecycle() != Lifecycle::Serving || !named {
         GcReadiness::Rebuilding
-    } else if cx.replica.gc_epochs.is_away() {
+    } else if cx.replica.gc_epochs.has_left_ring() {
         GcReadiness::Away
     } else {
         GcReadiness::Good

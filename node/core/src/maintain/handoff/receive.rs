@@ -43,7 +43,7 @@ pub(crate) fn merge(cx: &mut Cx<'_>, holder: NodeId, id: RpcId, handoff: Handoff
 }
 
 /// Handles the end of the merge, or of the read that follows it.
-pub(crate) fn answer_holder(
+pub(crate) fn on_handoff_job_done(
     cx: &mut Cx<'_>,
     holder: NodeId,
     id: RpcId,

@@ -26,7 +26,7 @@ impl Window {
     }
 
     /// Takes account of a handoff of the current batch.
-    pub(crate) const fn observe(&mut self, outcome: &HandoffOutcome) {
+    pub(crate) const fn record_outcome(&mut self, outcome: &HandoffOutcome) {
         self.is_congested |= matches!(
             outcome,
             HandoffOutcome::Overloaded(..) | HandoffOutcome::TimedOut(_)
@@ -34,7 +34,7 @@ impl Window {
     }
 
     /// Begins a batch, and returns its size, which is at least 1.
-    pub(crate) fn next_batch(&mut self) -> usize {
+    pub(crate) fn next_batch_size(&mut self) -> usize {
         self.size = if std::mem::take(&mut self.is_congested) {
             self.size.div_ceil(2)
         } else {

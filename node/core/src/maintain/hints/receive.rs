@@ -22,7 +22,7 @@ use crate::{
 const HELD_BYTES_MAX: usize = ANSWER_BYTES_MAX / 2;
 
 impl Hints {
-    pub(crate) fn message(
+    pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -41,25 +41,25 @@ impl Hints {
                 store_hint(cx, from, id, Location::hint(key, owner), &record, gc_epoch);
             }
             HintMessage::Ask(FetchHints { key }) => {
-                self.inquire(cx, from, id, &key);
+                self.on_fetch_hints(cx, from, id, &key);
             }
             HintMessage::Count => {
                 let body = HintMessage::Counted(HintCounts {
                     complete: cx.replica.hints().is_complete(),
-                    kept: self.kept(cx.cluster, cx.replica),
+                    kept: self.totals_by_owner(cx.cluster, cx.replica),
                 });
                 let message = Message::Hint { id, body };
                 cx.out.send(from, Class::Control, message);
             }
             HintMessage::Held(_) | HintMessage::Counted(_) => {
-                operations.reply(cx, from, id, Message::Hint { id, body });
+                operations.deliver_reply(cx, from, id, Message::Hint { id, body });
             }
         }
     }
 
-    fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
+    fn on_fetch_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
         let index = cx.replica.hints();
-        let owners = index.of_key(record_key);
+        let owners = index.owners_hinted_for(record_key);
         let crowded = self.inquiries.open.len() >= INQUIRIES_MAX;
         let inquiry = Inquiry {
             to: from,
@@ -71,7 +71,7 @@ impl Hints {
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
         if owners.is_empty() || crowded {
-            return answer_inquiry(cx, inquiry);
+            return send_held_hints(cx, inquiry);
         }
         self.inquiries.next += 1;
         let number = self.inquiries.next;
@@ -82,7 +82,13 @@ impl Hints {
         }
     }
 
-    pub(crate) fn inquired(&mut self, cx: &mut Cx<'_>, number: u64, hint: &Location, done: Done) {
+    pub(crate) fn on_hint_read(
+        &mut self,
+        cx: &mut Cx<'_>,
+        number: u64,
+        hint: &Location,
+        done: Done,
+    ) {
         let Some(inquiry) = self.inquiries.open.get_mut(&number) else {
             return;
         };
@@ -102,7 +108,7 @@ impl Hints {
         if inquiry.left == 0
             && let Some(inquiry) = self.inquiries.open.remove(&number)
         {
-            answer_inquiry(cx, inquiry);
+            send_held_hints(cx, inquiry);
         }
     }
 }
@@ -139,7 +145,7 @@ fn store_hint(
         .send(from, Class::Data, Message::Replicated { id, verdict });
 }
 
-fn answer_inquiry(cx: &mut Cx<'_>, inquiry: Inquiry) {
+fn send_held_hints(cx: &mut Cx<'_>, inquiry: Inquiry) {
     let body = HintMessage::Held(HeldHints {
         complete: inquiry.complete,
         hints: inquiry.hints,

@@ -48,13 +48,13 @@ impl Directory {
 
     /// The uuid of the data directory that a member last announced.
     pub(crate) fn last_uuid_of(&self, node: NodeId) -> Option<NodeUuid> {
-        self.registration.incarnation_table.last(node)
+        self.registration.incarnation_table.latest_directory(node)
     }
 
     /// Returns the uuid of a member's data directory, if the member has never announced another
     /// one.
     pub(crate) fn only_uuid_of(&self, node: NodeId) -> Option<NodeUuid> {
-        self.registration.incarnation_table.only(node)
+        self.registration.incarnation_table.sole_directory(node)
     }
 
     /// The uuid of this node's data directory, as stored on disk.
@@ -63,8 +63,8 @@ impl Directory {
     }
 
     /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
-    pub(crate) const fn quarantined(&self) -> (u64, u64) {
-        self.salvage.held()
+    pub(crate) const fn quarantine_totals(&self) -> (u64, u64) {
+        self.salvage.quarantine_totals()
     }
 
     /// Returns the next timeout of the registration or the quarantine.
@@ -73,7 +73,7 @@ impl Directory {
             .registration
             .next_timeout()
             .min(self.quarantine.next_timeout());
-        if self.has_to_count(replica) {
+        if self.is_recount_due(replica) {
             now.min(next_timeout)
         } else {
             next_timeout
@@ -232,12 +232,12 @@ impl Quarantine {
 
     /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
     /// with the change that causes the quarantine.
-    pub(crate) fn beginning(&self) -> Option<Write> {
+    pub(crate) fn start_marker_write(&self) -> Option<Write> {
         self.run.as_ref().map(|(why, _)| quarantine::begin(*why))
     }
 
     /// Records that the start of the quarantine is on disk.
-    pub(crate) fn is_written(&mut self) {
+    pub(crate) fn on_start_marker_stored(&mut self) {
         if let Some((_, step @ QuarantineStep::Beginning)) = &mut self.run {
             *step = QuarantineStep::AwaitingJobs;
         }
@@ -291,19 +291,19 @@ impl Salvage {
     }
 
     /// The number and total bytes of quarantined records, as of the last count.
-    pub(crate) const fn held(&self) -> (u64, u64) {
+    pub(crate) const fn quarantine_totals(&self) -> (u64, u64) {
         self.held
     }
 
     /// Schedules a new count of the quarantined records.
-    pub(crate) const fn count_again(&mut self) {
+    pub(crate) const fn schedule_recount(&mut self) {
         self.changed = true;
     }
 }
 
 impl Comparison {
     /// Compares the next quarantined record with `replica`, this node's live record of the key, if any.
-    pub(crate) fn take(&mut self, replica: Option<(Bytes, Bytes)>) {
+    pub(crate) fn compare_next_record(&mut self, replica: Option<(Bytes, Bytes)>) {
         let Some((key, value)) = self.records.pop() else {
             return;
         };

@@ -25,7 +25,7 @@ impl Directory {
     /// no tombstone was collected while this node was out of the ring. It is also safe after this
     /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
     /// its present records arrived after the loss.
-    pub(crate) fn catch_up(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
         let known = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
         // Keep the old GC epoch while our records may still be outdated.
         if !self.is_accepted() || cx.replica.is_quarantining() {
@@ -34,7 +34,7 @@ impl Directory {
         let concerned = cx.replica.gc_epochs.may_adopt(gc_epoch);
         // Tombstones in this key range may have been collected while this node was out of the ring.
         if known && !concerned {
-            cx.replica.gc_epochs.refuse(slot, gc_epoch);
+            cx.replica.gc_epochs.mark_slot_refused(slot, gc_epoch);
         }
         if !concerned || !known || gc_epoch <= cx.replica.gc_epochs.of(slot) {
             return;
@@ -56,12 +56,16 @@ impl Directory {
     /// this epoch, and refuses records read under earlier configurations. A member whose own records may be
     /// outdated does not raise them. The suspended member quarantines the records that it has merged since
     /// its data loss.
-    pub(crate) fn declared_lost(&mut self, cx: &mut Cx<'_>, after: &ClusterConfig) -> Vec<Write> {
+    pub(crate) fn prepare_declared_loss(
+        &mut self,
+        cx: &mut Cx<'_>,
+        after: &ClusterConfig,
+    ) -> Vec<Write> {
         let mut writes = Vec::new();
-        let own = declares_lost(&cx.cluster.config, after, Some(cx.cluster.me));
-        let sure = self.is_accepted() && !cx.replica.gc_epochs.is_away();
-        if own || (sure && declares_lost(&cx.cluster.config, after, None)) {
-            let record = cx.replica.gc_epochs.plan_all(after.epoch);
+        let own = newly_suspends(&cx.cluster.config, after, Some(cx.cluster.me));
+        let sure = self.is_accepted() && !cx.replica.gc_epochs.has_left_ring();
+        if own || (sure && newly_suspends(&cx.cluster.config, after, None)) {
+            let record = cx.replica.gc_epochs.prepare_raise_all(after.epoch);
             writes.push(Write::meta(META_GC_EPOCHS_KEY, record));
             self.raising = Some(after.epoch);
         }
@@ -72,18 +76,18 @@ impl Directory {
     }
 
     /// Applies a stored configuration that declares a member's data lost; see
-    /// [`declared_lost`](Self::declared_lost). Raises the GC epochs, and lets that member quarantine its
-    /// records. Returns the key-space slots whose GC epoch rose.
+    /// [`prepare_declared_loss`](Self::prepare_declared_loss). Raises the GC epochs, and lets that member
+    /// quarantine its records. Returns the key-space slots whose GC epoch rose.
     pub(crate) fn apply_declared_loss(
         &mut self,
         cx: &mut Cx<'_>,
         before: &ClusterConfig,
         after: &ClusterConfig,
     ) -> Vec<u8> {
-        if declares_lost(before, after, Some(cx.cluster.me)) {
-            self.quarantine.is_written();
+        if newly_suspends(before, after, Some(cx.cluster.me)) {
+            self.quarantine.on_start_marker_stored();
         }
-        if declares_lost(before, after, None)
+        if newly_suspends(before, after, None)
             && let Some(epoch) = self.raising.take()
         {
             return cx.replica.gc_epochs.raise_all(epoch);
@@ -95,24 +99,24 @@ impl Directory {
 /// Stores a higher GC epoch for one slot.
 pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
     let gc_epochs = &mut cx.replica.gc_epochs;
-    let record = gc_epochs.plan(raise.slot, raise.gc_epoch);
+    let record = gc_epochs.prepare_raise(raise.slot, raise.gc_epoch);
     let write = Write::meta(META_GC_EPOCHS_KEY, record);
     cx.out.persist(vec![write], Continuation::Raised(raise));
 }
 
 /// Puts a stored GC epoch into force: records read under older ones are refused from now on. Returns true if
 /// the GC epoch rose.
-pub(crate) fn gc_epoch_stored(cx: &mut Cx<'_>, raise: GcEpochRaise) -> bool {
+pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) -> bool {
     let gc_epochs = &mut cx.replica.gc_epochs;
     gc_epochs.raise(raise.slot, raise.gc_epoch)
 }
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
 /// removes it. From then on, tombstones may be collected without this node.
-pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
+pub(crate) fn mark_away_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
-    let before = cx.out.adopting().unwrap_or(&cx.cluster.config);
+    let before = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
     // This node has missed the end of a ring change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
         && before.epoch < after.base
@@ -123,34 +127,34 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
     leaves.then(|| {
-        cx.replica.gc_epochs.leave(since);
+        cx.replica.gc_epochs.mark_left_ring(since);
         Write::meta(META_GC_EPOCHS_KEY, cx.replica.gc_epochs.to_bytes())
     })
 }
 
 /// Records on disk that this node no longer holds records from its previous ring membership.
-pub(crate) fn clear_away(cx: &mut Cx<'_>) {
+pub(crate) fn clear_away_mark(cx: &mut Cx<'_>) {
     cx.replica.fallback_shards.clear();
     let gc_epochs = &mut cx.replica.gc_epochs;
     let left = gc_epochs.left_at();
-    gc_epochs.clear_away();
+    gc_epochs.clear_left_ring();
     let write = Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
     cx.out.persist(vec![write], Continuation::AwayCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was
-/// too full for [`clear_away`] to clear that mark. The next progress report retries. If the mark
+/// too full for [`clear_away_mark`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
-pub(crate) fn restore_away(cx: &mut Cx<'_>, left: RingEpoch) {
+pub(crate) fn restore_away_mark(cx: &mut Cx<'_>, left: RingEpoch) {
     if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
-        cx.replica.gc_epochs.leave(left);
+        cx.replica.gc_epochs.mark_left_ring(left);
     }
 }
 
 /// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,
 /// declares its data lost. If this node has missed configurations, every suspension counts as new,
 /// because the member may have been rebuilt and suspended again meanwhile.
-fn declares_lost(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
+fn newly_suspends(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
     let has_missed_some = before.epoch < after.base;
     let mut voters = after.voters.iter().map(|voter| voter.node);
     voters.any(|voter| {

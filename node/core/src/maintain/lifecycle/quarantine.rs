@@ -28,7 +28,7 @@ use crate::{
     },
     maintain::{
         lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
-        sync::merkle::forest::edge,
+        sync::merkle::forest::leaf_start_key,
     },
     message::{Message, hint::HintMessage, range::RangeKind},
     model::key::successor,
@@ -69,15 +69,15 @@ impl Directory {
             self.quarantine.records = 0;
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
-        cx.out.emit_first(InternalEvent::QuarantineBegan);
-        self.quarantine.beginning()
+        cx.out.emit_urgent(InternalEvent::QuarantineBegan);
+        self.quarantine.start_marker_write()
     }
 
     /// At startup, resumes the quarantine that an earlier process began, or begins one that the
     /// startup checks found necessary.
     pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: QuarantineReason) {
         if self.begin_quarantine(cx, why).is_some() {
-            self.quarantine.is_written();
+            self.quarantine.on_start_marker_stored();
         } else {
             cx.out
                 .persist(vec![quarantine::end()], Continuation::Nothing);
@@ -94,7 +94,7 @@ impl Directory {
         // being aborted. Keep the records then: they arrived during the join, and may be the only
         // copies of acknowledged writes.
         let gc_epochs = &cx.replica.gc_epochs;
-        let was_away = gc_epochs.is_away() && gc_epochs.left_at() <= cx.cluster.config.epoch;
+        let was_away = gc_epochs.has_left_ring() && gc_epochs.left_at() <= cx.cluster.config.epoch;
         if comes && was_away && !cx.replica.is_quarantining() {
             let writes = self.begin_quarantine(cx, QuarantineReason::Away);
             cx.out
@@ -103,7 +103,7 @@ impl Directory {
         }
     }
 
-    pub(crate) fn quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn on_quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
         self.count_quarantined(cx);
         if self.quarantine.next <= cx.now.mono {
             self.quarantine.next = cx.now.mono + NEVER;
@@ -118,7 +118,7 @@ impl Directory {
     /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
-            && cx.replica.load() == (0, 0)
+            && cx.replica.active_keys_and_bytes() == (0, 0)
         {
             *step = QuarantineStep::Due(Unread::all(Table::Objects));
             self.read_for_quarantine(cx);
@@ -132,7 +132,7 @@ impl Directory {
         let QuarantineStep::Due(unread) = step else {
             return;
         };
-        let ticket = cx.out.ticket();
+        let ticket = cx.out.new_ticket();
         let table = unread.table;
         let end = unread.back_from.clone().unwrap_or_default();
         let bounds = Bounds {
@@ -151,7 +151,7 @@ impl Directory {
     }
 
     /// Moves a page of records that the store has read into the quarantine.
-    pub(crate) fn quarantine_scanned(
+    pub(crate) fn on_quarantine_page(
         &mut self,
         cx: &mut Cx<'_>,
         ticket: Ticket,
@@ -177,7 +177,7 @@ impl Directory {
             // After this last page, no record from an earlier ring membership is left.
             cx.replica.fallback_shards.clear();
             let gc_epochs = &mut cx.replica.gc_epochs;
-            gc_epochs.clear_away();
+            gc_epochs.clear_left_ring();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
             writes.push(quarantine::end());
         }
@@ -191,16 +191,16 @@ impl Directory {
         }
         if is_last {
             cx.out
-                .emit_first(InternalEvent::LossEnding(Loss::Quarantine, writes));
+                .emit_urgent(InternalEvent::LossEnding(Loss::Quarantine, writes));
         } else if writes.is_empty() {
-            self.quarantine_written(cx);
+            self.on_quarantine_written(cx);
         } else {
             cx.out.persist(writes, Continuation::Quarantine);
         }
     }
 
     /// Continues the quarantine after one of its writes has reached the disk.
-    pub(crate) fn quarantine_written(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn on_quarantine_written(&mut self, cx: &mut Cx<'_>) {
         let Some((_, step)) = &mut self.quarantine.run else {
             return;
         };
@@ -219,7 +219,7 @@ impl Directory {
 
     /// Handles a quarantine write that the full disk has refused. After a pause, the quarantine
     /// restarts from the first record.
-    pub(crate) fn quarantine_not_written(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn on_quarantine_disk_full(&mut self, cx: &Cx<'_>) {
         if let Some((_, step)) = &mut self.quarantine.run {
             if matches!(step, QuarantineStep::Writing(_)) {
                 *step = QuarantineStep::Due(Unread::all(Table::Objects));
@@ -238,11 +238,11 @@ impl Directory {
             why: why.as_str(),
         });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
-        cx.out.refuse_unacknowledged(Limit::Quarantining);
+        cx.out.fail_delayed_acks(Limit::Quarantining);
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
-        cx.replica.forget_all(cx.limits);
-        self.salvage.count_again();
-        cx.out.emit_first(InternalEvent::QuarantineEnded);
+        cx.replica.clear_caches_and_indexes(cx.limits);
+        self.salvage.schedule_recount();
+        cx.out.emit_urgent(InternalEvent::QuarantineEnded);
     }
 }
 
@@ -299,7 +299,7 @@ fn remaining_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<
         .last()
         .filter(|_| more)
         .map(|(key, _)| key);
-    let next_leaf = edge(leaf_of(token_of(&start)) + 1);
+    let next_leaf = leaf_start_key(leaf_of(token_of(&start)) + 1);
     let back_from = match (last, &unread.back_from) {
         (Some(last), None) => return Some(Unread::from(table, successor(last))),
         (Some(last), Some(_)) => Some(last.clone()),

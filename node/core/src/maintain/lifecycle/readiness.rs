@@ -17,15 +17,16 @@ const TIMEOUT_FACTOR: u32 = 5;
 impl Directory {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
     /// has timed out.
-    pub(crate) fn has_waited_enough(&self, cx: &Cx<'_>) -> bool {
+    pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
         let wait = cx.limits.ready_wait;
         let waited = |wait| self.registration.began + wait <= cx.now.mono;
         let founding = cx.cluster.config.directory(cx.cluster.me) == Some(NodeUuid::ANY);
         let known = self.registration.may_serve() && (!founding || cx.must_rebuild());
         let registration = &self.registration;
         let counts = |node: &NodeId| registration.counting.contains(node);
-        let has_quorum =
-            known && cx.has_compared_clocks() && Self::is_majority(cx, counts, cx.replica.counts());
+        let has_quorum = known
+            && cx.has_compared_clocks()
+            && Self::is_majority(cx, counts, cx.replica.counts_for_reads());
         let heard = |node: &NodeId| registration.heard.contains(node);
         let lacks_majority = waited(wait) && !Self::is_majority(cx, heard, true);
         // The buckets are part of the cluster configuration, so ours must be as new as any member's.
@@ -50,7 +51,7 @@ impl Directory {
 
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
     /// reported that its copies do not count towards quorums.
-    pub(crate) fn is_asked_whether_it_counts(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(crate) fn should_poll_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         !cx.cluster.ready && !self.registration.counting.contains(&node)
     }
 }

@@ -53,19 +53,19 @@ impl Directory {
 
     /// Announces this node's data directory to the members that have not accepted it yet. Once all have,
     /// announces it to one random member at intervals. Returns false if no announcement is due.
-    pub(crate) fn registration_timeout(&mut self, cx: &mut Cx<'_>) -> bool {
+    pub(crate) fn announce_if_due(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
         if now < self.registration.next {
             return false;
         }
         self.registration.next = now + RESEND_INTERVAL;
         if let Some(identity) = self.registration.unstored.take() {
-            self.rename(cx, identity);
+            self.store_new_identity(cx, identity);
         }
-        self.count_registrations(cx);
-        let others = Self::others(cx);
+        self.update_acceptance(cx);
+        let others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
-            !self.registration.heard.contains(node) || self.is_asked_whether_it_counts(cx, **node)
+            !self.registration.heard.contains(node) || self.should_poll_readiness(cx, **node)
         });
         let missing: Vec<NodeId> = missing.copied().collect();
         let settled =
@@ -74,14 +74,14 @@ impl Directory {
             self.registration.next = now + ANNOUNCE_INTERVAL;
             if !others.is_empty() {
                 let one = cx.rng.random_range(0..others.len());
-                self.announce(cx, others[one]);
+                self.announce_directory(cx, others[one]);
             }
         } else {
             for node in missing {
-                self.announce(cx, node);
+                self.announce_directory(cx, node);
             }
         }
-        self.next_incarnation(cx);
+        self.advance_incarnation(cx);
         true
     }
 
@@ -102,9 +102,9 @@ impl Directory {
 
     /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
     /// written to. Members then recognise even a copy that is only a few seconds old as outdated.
-    fn next_incarnation(&mut self, cx: &mut Cx<'_>) {
+    fn advance_incarnation(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let written = cx.replica.written();
+        let written = cx.replica.store_write_count();
         let registration = &mut self.registration;
         if now < registration.incarnation_due || !registration.may_serve() {
             return;
@@ -120,13 +120,13 @@ impl Directory {
     }
 
     /// All other members of the ring, including those that are joining or leaving it.
-    fn others(cx: &Cx<'_>) -> Vec<NodeId> {
+    fn other_members(cx: &Cx<'_>) -> Vec<NodeId> {
         let mut others = cx.cluster.config.concerned();
         others.retain(|node| *node != cx.cluster.me);
         others
     }
 
-    pub(crate) fn announce(&mut self, cx: &mut Cx<'_>, to: NodeId) {
+    pub(crate) fn announce_directory(&mut self, cx: &mut Cx<'_>, to: NodeId) {
         let registration = &mut self.registration;
         let all: Vec<KnownIncarnation> = registration
             .incarnation_table
@@ -181,8 +181,8 @@ impl Directory {
         for known in heard.iter().take(KNOWN_MAX) {
             if known.node == cx.cluster.me {
                 own |= self.is_rolled_back(known);
-            } else if cx.cluster.knows(known.node) {
-                has_changed |= self.registration.incarnation_table.take(known);
+            } else if cx.cluster.is_known_node(known.node) {
+                has_changed |= self.registration.incarnation_table.merge_entry(known);
             }
         }
         let (number, mark) = who.incarnations.newest();
@@ -192,7 +192,7 @@ impl Directory {
             mark,
             opinion,
             epoch: cx.cluster.config.epoch,
-            counts: cx.replica.counts(),
+            counts: cx.replica.counts_for_reads(),
         });
         let (version, durable) = &mut self.registration.versions;
         *version += u64::from(has_changed);
@@ -200,7 +200,7 @@ impl Directory {
             let version = *version;
             self.registration
                 .incarnation_table
-                .retain(|node| cx.cluster.knows(node));
+                .retain(|node| cx.cluster.is_known_node(node));
             let write: Write = Write::meta(
                 META_INCARNATIONS_KEY,
                 self.registration.incarnation_table.to_bytes(),
@@ -211,7 +211,7 @@ impl Directory {
             cx.out.send(from, Class::Control, answer);
         }
         if own {
-            self.handle_refusal(
+            self.on_directory_refused(
                 cx,
                 "another member knows of a later life of this data directory",
             );
@@ -220,7 +220,7 @@ impl Directory {
 
     /// Answers a peer that announced its data directory, now that this `version` of the table of
     /// known data directories is on disk.
-    pub(crate) fn incarnations_stored(
+    pub(crate) fn on_incarnations_stored(
         &mut self,
         cx: &mut Cx<'_>,
         version: u64,
@@ -242,7 +242,7 @@ impl Directory {
     }
 
     /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
-    pub(crate) fn announcement_answered(
+    pub(crate) fn on_announce_answer(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -263,14 +263,16 @@ impl Directory {
         match durable.incarnations.include(number, mark) {
             // The answer is about another process with the same uuid.
             Some(false) if durable.incarnations.newest().0 <= number => {
-                return self
-                    .handle_refusal(cx, "another process uses a copy of this data directory");
+                return self.on_directory_refused(
+                    cx,
+                    "another process uses a copy of this data directory",
+                );
             }
             Some(false) | None => return,
             Some(true) => {}
         }
         if cx.cluster.config.epoch < epoch {
-            cx.send_ring(from, RpcId(0), RingMessage::Want);
+            cx.send_ring_message(from, RpcId(0), RingMessage::Want);
         }
         self.registration.newest = self.registration.newest.max(epoch);
         match opinion {
@@ -278,7 +280,7 @@ impl Directory {
             // state of our data directory. Ignore it.
             DirectoryVerdict::Refused if (number, mark) != durable.incarnations.newest() => return,
             DirectoryVerdict::Refused => {
-                return self.handle_refusal(
+                return self.on_directory_refused(
                     cx,
                     "another member knows of a later life of this data directory",
                 );
@@ -292,7 +294,7 @@ impl Directory {
         } else {
             self.registration.counting.remove(&from);
         }
-        self.count_registrations(cx);
+        self.update_acceptance(cx);
     }
 
     /// Handles a member's report that this node has had another data directory. If the cluster
@@ -306,8 +308,8 @@ impl Directory {
     }
 
     /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) fn count_registrations(&mut self, cx: &mut Cx<'_>) {
-        let others = Self::others(cx);
+    pub(crate) fn update_acceptance(&mut self, cx: &mut Cx<'_>) {
+        let others = Self::other_members(cx);
         let registration = &self.registration;
         let known = |node: &&NodeId| registration.heard.contains(node);
         let heard = others.iter().filter(known).count();
@@ -336,7 +338,7 @@ impl Directory {
             registration.accepted_in_site |= accepts_in_site;
             if registration.accepted && mints && !registration.mints {
                 registration.mints = true;
-                cx.replica.mint_as_directory();
+                cx.replica.mint_under_stored_uuid();
             }
         }
         self.update_lifecycle(cx);
@@ -371,18 +373,18 @@ impl Directory {
         };
         cx.replica.set_lifecycle(lifecycle);
         let counts = self.registration.may_serve() && !rebuilding;
-        let begins = counts && !cx.replica.counts();
-        cx.replica.set_counts(counts);
+        let begins = counts && !cx.replica.counts_for_reads();
+        cx.replica.set_counts_for_reads(counts);
         if cx.may_acknowledge() {
-            cx.out.acknowledge();
+            cx.out.release_delayed_acks();
         }
         if begins {
-            self.compare_quarantined();
+            self.schedule_quarantine_trim();
         }
     }
 
     /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
-    fn handle_refusal(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+    fn on_directory_refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         if self.registration.renaming {
             return;
         }
@@ -403,38 +405,38 @@ impl Directory {
         registration.heard.clear();
         registration.left = Some(before.uuid);
         let identity = before.renamed(NodeUuid::new(uuid));
-        cx.out.emit_first(InternalEvent::DirectoryRefused);
+        cx.out.emit_urgent(InternalEvent::DirectoryRefused);
         self.begin_quarantine(cx, QuarantineReason::Old);
-        self.rename(cx, identity);
+        self.store_new_identity(cx, identity);
         self.update_lifecycle(cx);
     }
 
-    fn rename(&self, cx: &mut Cx<'_>, identity: Identity) {
+    fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
         let mut writes = vec![identity.to_write()];
-        writes.extend(self.quarantine.beginning());
+        writes.extend(self.quarantine.start_marker_write());
         cx.out.persist(writes, Continuation::Identity(identity));
     }
 
     /// Starts using the data directory's identity that was just stored, and announces it to the members.
-    pub(crate) fn identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
+    pub(crate) fn on_identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
         let renamed = identity.uuid != self.registration.durable.uuid;
         self.registration.durable = identity;
         if renamed {
-            cx.replica.rename(identity);
+            cx.replica.replace_identity(identity);
             self.registration.renaming = false;
             self.registration.began = cx.now.mono;
-            self.quarantine.is_written();
+            self.quarantine.on_start_marker_stored();
         }
         self.registration.next = cx.now.mono;
-        for node in Self::others(cx) {
-            self.announce(cx, node);
+        for node in Self::other_members(cx) {
+            self.announce_directory(cx, node);
         }
         self.update_lifecycle(cx);
     }
 
     /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
     /// the uuid has changed; other changes can wait.
-    pub(crate) fn identity_not_stored(&mut self, cx: &Cx<'_>, identity: Identity) {
+    pub(crate) fn on_identity_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
         if identity.uuid != self.registration.durable.uuid {
             self.registration.unstored = Some(identity);
             self.register_soon(cx);
@@ -454,8 +456,8 @@ impl Directory {
     }
 
     /// Checks the registration again, because a new cluster configuration may have other members.
-    pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>) {
-        self.count_registrations(cx);
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>) {
+        self.update_acceptance(cx);
         self.register_soon(cx);
     }
 }

@@ -43,7 +43,7 @@ impl Directory {
             })
             .collect();
         if writes.is_empty() {
-            return self.discarded(cx, from, id, 0);
+            return self.on_quarantined_dropped(cx, from, id, 0);
         }
         let count = writes.len() as u64;
         cx.out
@@ -51,7 +51,13 @@ impl Directory {
     }
 
     /// Tells the requesting peer how many quarantined records this node has deleted.
-    pub(crate) fn discarded(&mut self, cx: &mut Cx<'_>, to: NodeId, id: RpcId, count: u64) {
+    pub(crate) fn on_quarantined_dropped(
+        &mut self,
+        cx: &mut Cx<'_>,
+        to: NodeId,
+        id: RpcId,
+        count: u64,
+    ) {
         self.salvage.changed = true;
         let body = MaintenanceMessage::Discarded { count };
         cx.out
@@ -60,7 +66,7 @@ impl Directory {
 
     /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
     /// live records. Call it once the live records are complete.
-    pub(crate) const fn compare_quarantined(&mut self) {
+    pub(crate) const fn schedule_quarantine_trim(&mut self) {
         let any = self.salvage.held.0 != 0 || self.is_counting();
         self.salvage.changed |= any;
     }
@@ -70,29 +76,29 @@ impl Directory {
     }
 
     /// True if the quarantined records have changed since the last count.
-    pub(crate) fn has_to_count(&self, replica: &Replica) -> bool {
-        let changed = self.salvage.changed || self.salvage.seen != replica.quarantined();
+    pub(crate) fn is_recount_due(&self, replica: &Replica) -> bool {
+        let changed = self.salvage.changed || self.salvage.seen != replica.quarantined_count();
         changed && !self.is_counting()
     }
 
     /// Counts the quarantined records, if they have changed.
     pub(crate) fn count_quarantined(&mut self, cx: &mut Cx<'_>) {
-        if self.has_to_count(cx.replica) {
+        if self.is_recount_due(cx.replica) {
             self.salvage.changed = false;
-            self.salvage.seen = cx.replica.quarantined();
+            self.salvage.seen = cx.replica.quarantined_count();
             let first = Bytes::from_static(QUARANTINE_PREFIX);
-            self.read_page(cx, first, PageUse::Count(0, 0));
+            self.read_quarantine_page(cx, first, PageUse::Count(0, 0));
         }
     }
 
     /// Starts reading a page of the quarantine.
-    fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: PageUse) {
+    fn read_quarantine_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: PageUse) {
         let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));
         let end = Bytes::from_static(QUARANTINE_END);
-        self.read_for(cx, reader, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
+        self.start_salvage_scan(cx, reader, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
     }
 
-    fn read_for(
+    fn start_salvage_scan(
         &mut self,
         cx: &mut Cx<'_>,
         reader: PageUse,
@@ -101,7 +107,7 @@ impl Directory {
         end: Bytes,
         items_max: usize,
     ) {
-        let ticket = cx.out.ticket();
+        let ticket = cx.out.new_ticket();
         self.salvage.scan = Some((ticket, reader));
         cx.out.scan(
             Purpose::Salvage,
@@ -114,7 +120,7 @@ impl Directory {
     }
 
     /// Handles the store's result for a page of quarantined records, or for a live record to compare.
-    pub(crate) fn salvage_scanned(
+    pub(crate) fn on_salvage_page(
         &mut self,
         cx: &mut Cx<'_>,
         ticket: Ticket,
@@ -125,8 +131,8 @@ impl Directory {
             return;
         };
         if let PageUse::Compare(mut comparison) = reader {
-            comparison.take(page.ok().and_then(|mut page| page.pop()));
-            self.compare(cx, comparison);
+            comparison.compare_next_record(page.ok().and_then(|mut page| page.pop()));
+            self.compare_with_live(cx, comparison);
             return;
         }
         // A page that the store cannot read ends the list.
@@ -134,9 +140,9 @@ impl Directory {
         let next = records.last().filter(|_| more);
         let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
         match reader {
-            PageUse::Count(count, bytes) if cx.replica.counts() => {
+            PageUse::Count(count, bytes) if cx.replica.counts_for_reads() => {
                 records.reverse();
-                self.compare(
+                self.compare_with_live(
                     cx,
                     Box::new(Comparison {
                         records,
@@ -150,28 +156,28 @@ impl Directory {
             PageUse::Count(count, bytes) => {
                 let count = count + records.len() as u64;
                 let size = records.iter().map(|(_, value)| value.len() as u64);
-                self.counted(cx, count, bytes + size.sum::<u64>(), next);
+                self.continue_count(cx, count, bytes + size.sum::<u64>(), next);
             }
             PageUse::Compare(_) => {}
         }
     }
 
-    fn counted(&mut self, cx: &mut Cx<'_>, count: u64, bytes: u64, next: Bytes) {
+    fn continue_count(&mut self, cx: &mut Cx<'_>, count: u64, bytes: u64, next: Bytes) {
         if next.is_empty() {
             self.salvage.held = (count, bytes);
         } else {
-            self.read_page(cx, next, PageUse::Count(count, bytes));
+            self.read_quarantine_page(cx, next, PageUse::Count(count, bytes));
         }
     }
 
     /// Reads the live record for the next quarantined record of the page. After the last one,
     /// deletes the quarantined records that are redundant.
-    fn compare(&mut self, cx: &mut Cx<'_>, mut comparison: Box<Comparison>) {
+    fn compare_with_live(&mut self, cx: &mut Cx<'_>, mut comparison: Box<Comparison>) {
         while let Some((key, value)) = comparison.records.last() {
             if let Some(quarantined) = Quarantined::parse(key) {
                 let start = quarantined.key.store_key();
                 let end = successor(&start);
-                return self.read_for(
+                return self.start_salvage_scan(
                     cx,
                     PageUse::Compare(comparison),
                     Table::Objects,
@@ -194,6 +200,6 @@ impl Directory {
         if !writes.is_empty() {
             cx.out.persist(writes, Continuation::Nothing);
         }
-        self.counted(cx, comparison.count, comparison.bytes, comparison.next);
+        self.continue_count(cx, comparison.count, comparison.bytes, comparison.next);
     }
 }

@@ -6,7 +6,7 @@
 use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, Timed};
 
 use crate::{
-    cluster::access::check_lockout,
+    cluster::access::check_self_revocation,
     maintain::{
         lifecycle::directory::Directory,
         rebalance::{
@@ -25,7 +25,7 @@ use crate::{
 
 impl RingChange {
     /// Starts the operation that lists or changes the table of access.
-    pub(crate) fn access_request(
+    pub(crate) fn on_access_request(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -44,24 +44,24 @@ impl RingChange {
                     serving_nodes(cx),
                     &ListCredentials,
                     until,
-                    report,
+                    access_list_response,
                 );
             }
             AccessRequest::Change(change) => {
-                check_lockout(principal, &change)?;
+                check_self_revocation(principal, &change)?;
                 let handle = cx.out.new_handle();
-                operations.run(
+                operations.register(
                     handle,
                     DefineOp::new(handle, origin, Definition::Access(change), deadline),
                 );
-                self.propose_definitions(cx, operations, directory);
+                self.propose_waiting_change(cx, operations, directory);
             }
         }
         Ok(())
     }
 }
 
-fn report(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
+fn access_list_response(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
     let in_use = credentials.answers().flat_map(|(_, in_use)| in_use);
     let mut reply = AccessReply {
         rules: cx.cluster.access.rules().clone(),

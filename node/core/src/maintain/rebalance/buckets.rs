@@ -18,7 +18,7 @@ use crate::{
         rebalance::{
             change::RingChange,
             define::{DefineOp, Definition, Outcome},
-            floors::catalogue_for,
+            floors::catalogue_for_epoch,
             voting::VotersUp,
         },
     },
@@ -36,7 +36,7 @@ fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
 impl RingChange {
     /// Proposes the change that has waited longest. If another proposal is in progress,
     /// this runs again when that is decided.
-    pub(crate) fn propose_definitions(
+    pub(crate) fn propose_waiting_change(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -44,9 +44,10 @@ impl RingChange {
     ) {
         let is_stable = cx.cluster.config.phase == Phase::Stable;
         while self.proposing.is_none() {
-            let waiting = operations.of_kind::<DefineOp>().into_iter();
+            let waiting = operations.handles_of_type::<DefineOp>().into_iter();
             let waiting = waiting.filter_map(|key| {
-                let (definition, deadline) = operations.get::<DefineOp>(key)?.waits()?;
+                let (definition, deadline) =
+                    operations.get::<DefineOp>(key)?.unproposed_change()?;
                 let is_due = is_stable || matches!(definition, Definition::Access(_));
                 is_due.then(|| (key, definition.clone(), deadline))
             });
@@ -55,28 +56,28 @@ impl RingChange {
             };
             let proposal = match &definition {
                 Definition::Bucket { name, change } => {
-                    self.with_change(cx, directory, key, name, change)
+                    self.plan_bucket_change(cx, directory, key, name, change)
                 }
-                Definition::Access(change) => self.with_access(cx, directory, change),
+                Definition::Access(change) => self.plan_access_change(cx, directory, change),
             };
             let Some(op) = operations.get::<DefineOp>(key) else {
                 return;
             };
             match proposal {
                 Ok((config, outcome)) => {
-                    op.proposed(config.clone(), outcome);
+                    op.mark_proposed(config.clone(), outcome);
                     self.propose(cx, &config, None, deadline);
                 }
                 Err(error) => {
                     let flow = op.refuse(cx, error);
-                    operations.settle(key, flow);
+                    operations.reschedule_or_remove(key, flow);
                 }
             }
         }
     }
 
     /// The configuration that applies the requested change to the current buckets.
-    fn with_change(
+    fn plan_bucket_change(
         &self,
         cx: &Cx<'_>,
         directory: &Directory,
@@ -87,7 +88,7 @@ impl RingChange {
         let me = cx.cluster.me;
         let ring = &cx.cluster.ring;
         let limit = ring.replicas_limit();
-        let mut next = catalogue_for(cx, next_epoch(cx));
+        let mut next = catalogue_for_epoch(cx, next_epoch(cx));
         let info = match change {
             BucketChange::Create(options) => next.create(me, name, options, ring)?,
             BucketChange::Set(options) => next.set(name, options, limit)?,
@@ -104,7 +105,7 @@ impl RingChange {
     }
 
     /// The configuration that applies the requested change to the current table of access.
-    fn with_access(
+    fn plan_access_change(
         &self,
         cx: &Cx<'_>,
         directory: &Directory,
@@ -136,27 +137,27 @@ impl RingChange {
     }
 
     /// Tells the pending bucket changes that `config` was adopted, then proposes the next waiting change.
-    pub(crate) fn buckets_decided(
+    pub(crate) fn resolve_pending_changes(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         directory: &mut Directory,
         config: &ClusterConfig,
     ) {
-        for key in operations.of_kind::<DefineOp>() {
+        for key in operations.handles_of_type::<DefineOp>() {
             if let Some(op) = operations.get::<DefineOp>(key)
-                && op.decided(cx, config)
+                && op.on_config_adopted(cx, config)
             {
                 // This node stores a configuration before adopting it, so it has the new buckets on disk.
-                let flow = op.stored_here(cx);
-                operations.settle(key, flow);
+                let flow = op.confirm_locally(cx);
+                operations.reschedule_or_remove(key, flow);
             }
         }
-        self.propose_definitions(cx, operations, directory);
+        self.propose_waiting_change(cx, operations, directory);
     }
 
     /// Answers a client's request about buckets, or proposes the change.
-    pub(crate) fn bucket_request(
+    pub(crate) fn on_bucket_request(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -179,8 +180,8 @@ impl RingChange {
                 let handle = cx.out.new_handle();
                 let deadline = cx.cluster.deadline(request.timeout_ms);
                 let definition = Definition::Bucket { name, change };
-                operations.run(handle, DefineOp::new(handle, origin, definition, deadline));
-                self.propose_definitions(cx, operations, directory);
+                operations.register(handle, DefineOp::new(handle, origin, definition, deadline));
+                self.propose_waiting_change(cx, operations, directory);
             }
         }
         Ok(())

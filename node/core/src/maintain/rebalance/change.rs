@@ -123,7 +123,7 @@ impl RingChange {
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
     /// it once per answer to the write: it consumes an entry of `fenced`.
-    pub(super) fn was_waiting(&mut self, node: NodeId, id: RpcId) -> bool {
+    pub(super) fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
         let Some(count) = self.fenced.get_mut(&(node, id)) else {
             return false;
         };
@@ -145,7 +145,7 @@ impl RingChange {
     }
 
     /// Returns when this node next reports its progress.
-    pub(crate) const fn reports_at(&self) -> Instant {
+    pub(crate) const fn next_report_at(&self) -> Instant {
         self.next_report
     }
 

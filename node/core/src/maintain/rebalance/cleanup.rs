@@ -89,15 +89,19 @@ impl Cleanup {
             return false;
         }
         if !self.backlog.is_empty() {
-            let count = self.window.next_batch().min(self.backlog.len());
+            let count = self.window.next_batch_size().min(self.backlog.len());
             for handoff in self.backlog.drain(..count) {
-                self.batch.insert(HandoffOp::unowned(cx, &handoff), handoff);
+                self.batch
+                    .insert(HandoffOp::start_for_unowned(cx, &handoff), handoff);
             }
             return false;
         }
         self.must_repeat = self.must_repeat || may_store_unowned(cx, operations);
         let has_no_records = self.cursor.is_none() && !self.must_repeat;
-        if has_no_records && self.table == Table::Objects && !cx.cluster.indexed().is_empty() {
+        if has_no_records
+            && self.table == Table::Objects
+            && !cx.cluster.locally_indexed_buckets().is_empty()
+        {
             self.table = Table::Index;
             self.cursor = Some(Bytes::new());
         }
@@ -120,7 +124,7 @@ impl Cleanup {
     }
 
     /// Handles a page of the scan.
-    pub(super) fn scanned(
+    pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
         ticket: Ticket,
@@ -136,7 +140,7 @@ impl Cleanup {
         };
         self.cursor = page.last().filter(|_| more).map(|(key, _)| successor(key));
         if self.table == Table::Index {
-            return self.delete_entries(cx, page);
+            return self.delete_index_entries(cx, page);
         }
         for (store_key, record) in page {
             if let Some(key) = RecordKey::parse(&store_key).filter(|key| is_unowned(cx, key)) {
@@ -152,7 +156,7 @@ impl Cleanup {
     }
 
     /// Deletes the index entries of a page whose keys this node does not own.
-    fn delete_entries(&mut self, cx: &mut Cx<'_>, page: Vec<(Bytes, Bytes)>) {
+    fn delete_index_entries(&mut self, cx: &mut Cx<'_>, page: Vec<(Bytes, Bytes)>) {
         let mut deleted = 0;
         for (entry, _) in page {
             if deleted == ENTRIES_MAX {
@@ -160,7 +164,7 @@ impl Cleanup {
                 return;
             }
             if let Some(key) = index::record_of(&entry).filter(|key| is_unowned(cx, key)) {
-                cx.unindex(&key, entry);
+                cx.delete_stale_index_entry(&key, entry);
                 deleted += 1;
                 self.must_repeat = true;
             }
@@ -169,7 +173,7 @@ impl Cleanup {
 
     /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller batch.
     /// If there is no smaller one, or the handoff has failed otherwise, the next pass finds the record.
-    pub(super) fn handoff_ended(
+    pub(super) fn on_handoff_ended(
         &mut self,
         now: Instant,
         handle: OpHandle,
@@ -178,7 +182,7 @@ impl Cleanup {
         let Some(handoff) = self.batch.remove(&handle) else {
             return;
         };
-        self.window.observe(outcome);
+        self.window.record_outcome(outcome);
         if let HandoffOutcome::Overloaded(..) = outcome {
             if self.window.can_shrink() {
                 self.backlog.push_back(handoff);

@@ -21,7 +21,7 @@ use crate::{
         outbox::Continuation,
     },
     maintain::{
-        lifecycle::{directory::Directory, gc_epochs::leaving},
+        lifecycle::{directory::Directory, gc_epochs::mark_away_if_leaving},
         rebalance::{
             change::{POSTPONED_MAX, RingChange},
             paxos::Acceptor,
@@ -37,12 +37,12 @@ use crate::{
         strong::StrongRequest,
     },
     runtime::{context::Cx, operation::Operations},
-    serve::peers::ask_again,
+    serve::peers::resend_after_stale_epoch,
     storage::{RecordKey, Write, ring::META_CONFIG_KEY},
 };
 
 impl RingChange {
-    pub(crate) fn message(
+    pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -53,36 +53,43 @@ impl RingChange {
     ) {
         match message {
             RingMessage::Prepare { epoch, ballot } => {
-                self.prepare(cx, directory, from, epoch, ballot);
+                self.on_prepare(cx, directory, from, epoch, ballot);
             }
             RingMessage::Propose {
                 epoch,
                 ballot,
                 value,
-            } => self.accept(cx, directory, from, epoch, ballot, value),
+            } => self.on_accept(cx, directory, from, epoch, ballot, value),
             RingMessage::Voted {
                 epoch,
                 ballot,
                 vote,
-            } => self.voted(cx, directory, from, epoch, ballot, vote),
-            RingMessage::ClusterConfig(bytes) => Self::learn_encoded(cx, directory, &bytes),
-            RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
+            } => self.on_vote(cx, directory, from, epoch, ballot, vote),
+            RingMessage::ClusterConfig(bytes) => Self::learn_encoded_config(cx, directory, &bytes),
+            RingMessage::Stale(bytes) => {
+                self.on_stale_refusal(cx, operations, directory, from, id, &bytes);
+            }
             // No check is needed: `admits` holds this request back until this node has adopted its epoch.
-            RingMessage::Confirm(_) => cx.send_ring(from, id, RingMessage::Confirmed),
+            RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => {
                 self.handle_progress(cx, operations, directory, from, progress);
             }
             RingMessage::Staged(bytes) => self.merge_staged(cx, from, id, &bytes),
             RingMessage::StagedIs(_) | RingMessage::Confirmed => {
-                operations.reply(cx, from, id, Message::Ring { id, message });
+                operations.deliver_reply(cx, from, id, Message::Ring { id, message });
             }
         }
     }
 
     /// True if this node may handle a peer's message under its current configuration. Otherwise
     /// postpones the message if its epoch is newer, and refuses it if it is older.
-    pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
+    pub(crate) fn admit_by_epoch(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        message: &Message,
+    ) -> bool {
         let (id, epoch, fence) = match message {
             Message::Replicate { id, epoch, key, .. }
             | Message::Fetch {
@@ -115,7 +122,7 @@ impl RingChange {
                 // previous one.
                 let before = RingEpoch::new(epoch.get().saturating_sub(1));
                 if cx.cluster.config.epoch < before {
-                    self.postpone(cx, from, message);
+                    self.postpone_message(cx, from, message);
                     return false;
                 }
                 return true;
@@ -124,7 +131,7 @@ impl RingChange {
                 message: RingMessage::Confirm(Confirm { epoch }),
                 ..
             } if *epoch > cx.cluster.config.epoch => {
-                self.postpone(cx, from, message);
+                self.postpone_message(cx, from, message);
                 return false;
             }
             Message::Forward(_)
@@ -160,7 +167,7 @@ impl RingChange {
         let config = &cx.cluster.config;
         if config.epoch < epoch {
             cx.out.event(Event::Reached(Mark::RequestPostponed));
-            self.postpone(cx, from, message);
+            self.postpone_message(cx, from, message);
             return false;
         }
         // A node outside the ring refuses new hints, because it tells the others that it holds no data.
@@ -174,15 +181,15 @@ impl RingChange {
         let good =
             fence.admits(config, epoch) && (!is_fallback || is_ring_member(config, cx.cluster.me));
         if !good {
-            cx.refuse_stale(from, id);
+            cx.refuse_stale_epoch(from, id);
         }
         good
     }
 
     /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
-    fn postpone(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
+    fn postpone_message(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
         if self.postponed.len().is_multiple_of(64) {
-            cx.send_ring(from, RpcId(0), RingMessage::Want);
+            cx.send_ring_message(from, RpcId(0), RingMessage::Want);
         }
         if self.postponed.len() < POSTPONED_MAX {
             self.postponed.push_back((from, message.clone()));
@@ -191,7 +198,7 @@ impl RingChange {
 
     /// Handles a peer's refusal of a message because the two nodes have different configurations.
     /// The message is repeated once this node has the newer one.
-    fn stale(
+    fn on_stale_refusal(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -209,25 +216,29 @@ impl RingChange {
             if self.refused.len() < POSTPONED_MAX {
                 self.refused.push((from, id));
             }
-            Self::learn(cx, directory, Arc::new(config));
+            Self::learn_config(cx, directory, Arc::new(config));
             return;
         }
         if theirs < ours {
             cx.send_config(from);
         }
-        ask_again(cx, operations, from, id);
+        resend_after_stale_epoch(cx, operations, from, id);
     }
 
-    pub(crate) fn learn_encoded(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+    pub(crate) fn learn_encoded_config(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
         if let Ok(config) = ClusterConfig::from_bytes(bytes) {
-            Self::learn(cx, directory, Arc::new(config));
+            Self::learn_config(cx, directory, Arc::new(config));
         }
     }
 
     /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
-    pub(crate) fn learn(cx: &mut Cx<'_>, directory: &mut Directory, config: Arc<ClusterConfig>) {
+    pub(crate) fn learn_config(
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        config: Arc<ClusterConfig>,
+    ) {
         let ours = &cx.cluster.config;
-        let known = cx.out.adopting().unwrap_or(ours);
+        let known = cx.out.config_being_stored().unwrap_or(ours);
         if config.ring.seed() != ours.ring.seed() {
             return;
         }
@@ -248,17 +259,17 @@ impl RingChange {
         }
         // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
-            cx.cluster.members_after(&config),
+            cx.cluster.known_members_write(&config),
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
-        writes.extend(leaving(cx, &config));
-        writes.extend(directory.declared_lost(cx, &config));
+        writes.extend(mark_away_if_leaving(cx, &config));
+        writes.extend(directory.prepare_declared_loss(cx, &config));
         cx.out.persist(writes, Continuation::Adopt(config));
     }
 
     /// Resets the votes and reports of the previous epoch, after a new configuration has
     /// come into force.
-    pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
         let config = Arc::clone(&cx.cluster.config);
         cx.out.event(Event::RingChanged {
             epoch: config.epoch,
@@ -267,7 +278,7 @@ impl RingChange {
         });
         self.fenced.clear();
         // These peers' writes began under the old ring: do not acknowledge those whose key moves.
-        for waiting in cx.replica.peers_waiting() {
+        for waiting in cx.replica.unacked_peer_writes() {
             *self.fenced.entry(waiting).or_default() += 1;
         }
         self.reports.clear();
@@ -317,7 +328,7 @@ impl RingChange {
 
     /// True if a peer's write must not be acknowledged: it began under an older ring, in which its
     /// key may have had other owners.
-    pub(crate) fn is_fenced(
+    pub(crate) fn is_write_fenced(
         &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
@@ -325,7 +336,7 @@ impl RingChange {
         record_key: &RecordKey,
     ) -> bool {
         !self.fenced.is_empty()
-            && self.was_waiting(node, id)
+            && self.take_fenced_write(node, id)
             && cx.cluster.config.fences(Token::new(record_key.token))
     }
 }

@@ -92,7 +92,7 @@ impl DefineOp {
     }
 
     /// Returns the change and its deadline, if the change is not proposed yet.
-    pub(crate) fn waits(&self) -> Option<(&Definition, Instant)> {
+    pub(crate) fn unproposed_change(&self) -> Option<(&Definition, Instant)> {
         match self.state {
             ChangeState::Waiting => Some((&self.definition, self.deadline)),
             ChangeState::Proposed { .. } | ChangeState::Spreading { .. } => None,
@@ -100,7 +100,7 @@ impl DefineOp {
     }
 
     /// Records that this node has proposed `config` to carry out this change.
-    pub(crate) fn proposed(&mut self, config: ClusterConfig, outcome: Outcome) {
+    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: Outcome) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, outcome };
     }
@@ -112,7 +112,7 @@ impl DefineOp {
 
     /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
     /// Equal buckets do not prove that: another node may have made the same change.
-    pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
         let ChangeState::Proposed { config, outcome } = &self.state else {
             return false;
         };
@@ -134,7 +134,7 @@ impl DefineOp {
             let epoch = config.epoch;
             let outcome = outcome.clone();
             self.state = ChangeState::Spreading { outcome, epoch };
-            let nodes = self.unconfirmed(cx);
+            let nodes = self.unconfirmed_nodes(cx);
             self.confirmations.ask_all(cx, nodes, &Confirm { epoch });
             self.confirmations
                 .set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
@@ -145,19 +145,19 @@ impl DefineOp {
     }
 
     /// Returns the other nodes that serve clients, and have not confirmed the chosen configuration.
-    fn unconfirmed(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    fn unconfirmed_nodes(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
         let mut nodes = serving_nodes(cx);
         nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_answered(*node));
         nodes
     }
 
     /// Counts this node as having confirmed the chosen configuration.
-    pub(crate) fn stored_here(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn confirm_locally(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.confirmations.record(cx.cluster.me, ());
-        self.check(cx)
+        self.reply_if_confirmed(cx)
     }
 
-    fn check(&self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_confirmed(&self, cx: &mut Cx<'_>) -> Flow {
         let ChangeState::Spreading { outcome, .. } = &self.state else {
             return self.wait();
         };
@@ -167,14 +167,14 @@ impl DefineOp {
             .filter(|member| self.confirmations.has_answered(member.id));
         let is_majority = 2 * confirmed.count() > members.len();
         let is_up = |node| cx.cluster.is_up(node);
-        let is_confirmed = is_majority && !self.unconfirmed(cx).into_iter().any(is_up);
+        let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
         let response = match outcome {
             Outcome::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
             Outcome::Access if is_confirmed || self.deadline <= cx.now.mono => {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
-                    unconfirmed: cx.cluster.names(self.unconfirmed(cx)),
+                    unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
                 }))
             }
             Outcome::Bucket(_) | Outcome::Access => return self.wait(),
@@ -182,7 +182,7 @@ impl DefineOp {
         cx.finish(self.origin, response)
     }
 
-    fn too_late(&self, cx: &Cx<'_>) -> ErrorBody {
+    fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let (what, command) = match &self.definition {
             Definition::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
             Definition::Access(_) => ("access".to_owned(), "access list"),
@@ -212,7 +212,7 @@ impl DefineOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Spreading { .. } => {
-                let silent = cx.cluster.names(self.unconfirmed(cx));
+                let silent = cx.cluster.names(self.unconfirmed_nodes(cx));
                 let message = format!(
                     "the change of {what} is agreed on and not confirmed by {}; they \
                      learn of it when they answer again",
@@ -223,28 +223,28 @@ impl DefineOp {
         }
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
             if let ChangeState::Spreading {
                 outcome: Outcome::Access,
                 ..
             } = self.state
             {
-                return self.check(cx);
+                return self.reply_if_confirmed(cx);
             }
-            return cx.fail(self.origin, self.too_late(cx));
+            return cx.fail(self.origin, self.timeout_error(cx));
         }
         if let ChangeState::Spreading { epoch, .. } = self.state
-            && self.confirmations.tick(cx)
+            && self.confirmations.back_off_if_due(cx)
         {
-            for node in self.unconfirmed(cx) {
+            for node in self.unconfirmed_nodes(cx) {
                 // The configuration, or the peer's request for it, may have been lost.
                 cx.send_config(node);
                 self.confirmations.ask(cx, node, Confirm { epoch });
             }
         }
         // A member may have gone down meanwhile. Then fewer answers are needed.
-        self.check(cx)
+        self.reply_if_confirmed(cx)
     }
 }
 
@@ -265,10 +265,10 @@ impl Operation for DefineOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => {
-                self.confirmations.collect(cx, reply);
-                self.check(cx)
+                self.confirmations.record_reply(cx, reply);
+                self.reply_if_confirmed(cx)
             }
-            Input::Timeout => self.timeout(cx),
+            Input::Timeout => self.on_timeout(cx),
             Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => self.wait(),
         }
     }

@@ -28,15 +28,15 @@ impl RingChange {
     ) {
         let config = &cx.cluster.config;
         let me = cx.cluster.me;
-        self.transfers.begin_epoch(operations);
-        self.transfers.replace(
+        self.transfers.reset_for_new_epoch(operations);
+        self.transfers.replace_plan(
             operations,
             Reason::RingChange,
             plan::ring_change(config, me),
         );
         if !before.suspends(me) {
             // Only transfers after the suspension count: until then, writes could rely on the lost copies.
-            self.forget_rebuild(operations);
+            self.cancel_rebuild(operations);
         }
         let stays_outside = before.member(me).is_none() && config.member(me).is_none();
         let is_clean = config.old.is_none() || (stays_outside && self.is_clean());
@@ -49,9 +49,9 @@ impl RingChange {
     pub(crate) fn restart_moves(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
         let transfers = plan::ring_change(&cx.cluster.config, cx.cluster.me);
         self.transfers
-            .replace(operations, Reason::RingChange, transfers);
-        self.forget_rebuild(operations);
-        self.transfers.remove(operations, Reason::Refill);
+            .replace_plan(operations, Reason::RingChange, transfers);
+        self.cancel_rebuild(operations);
+        self.transfers.cancel_plan(operations, Reason::Refill);
         self.refill = Refill::default();
         self.cleanup = Some(Cleanup::new());
     }
@@ -63,20 +63,21 @@ impl RingChange {
         operations: &mut Operations,
         directory: &mut Directory,
     ) {
-        self.transfers.start(cx, operations, Reason::RingChange);
+        self.transfers
+            .start_transfers(cx, operations, Reason::RingChange);
         self.drive_rebuild(cx, operations, directory);
         self.refill.drive(cx, operations, &mut self.transfers);
     }
 
     /// Handles the end of a transfer, and starts the next ones.
-    pub(crate) fn pulled(
+    pub(crate) fn on_transfer_done(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         directory: &mut Directory,
         handle: OpHandle,
     ) {
-        if self.transfers.complete(cx, handle) == Some(Reason::RingChange) {
+        if self.transfers.complete_transfer(cx, handle) == Some(Reason::RingChange) {
             self.report_soon(cx.now.mono);
         }
         if !cx.replica.is_quarantining() {
@@ -96,7 +97,7 @@ impl RingChange {
     }
 
     /// Handles a page of the cleanup's scan.
-    pub(crate) fn cleanup_scanned(
+    pub(crate) fn on_cleanup_page(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -105,13 +106,13 @@ impl RingChange {
         more: bool,
     ) {
         if let Some(cleanup) = &mut self.cleanup {
-            cleanup.scanned(cx, ticket, page, more);
+            cleanup.on_page_scanned(cx, ticket, page, more);
         }
         self.drive_cleanup(cx, operations);
     }
 
     /// Handles the end of a handoff, if the cleanup has started it.
-    pub(crate) fn handoff_ended(
+    pub(crate) fn on_handoff_ended(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -119,7 +120,7 @@ impl RingChange {
         outcome: &HandoffOutcome,
     ) {
         if let Some(cleanup) = &mut self.cleanup {
-            cleanup.handoff_ended(cx.now.mono, handle, outcome);
+            cleanup.on_handoff_ended(cx.now.mono, handle, outcome);
         }
         self.drive_cleanup(cx, operations);
     }

@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::floors::after_loss;
+use super::floors::raise_version_floors;
 use crate::{
     cluster::{Cluster, is_ring_member},
     effect::outbox::{Continuation, Outbox},
@@ -44,15 +44,15 @@ impl RingChange {
     }
 
     /// Runs the timers of voting, registration, quarantine and progress reports that are due.
-    pub(crate) fn timeout(
+    pub(crate) fn on_timeout(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         directory: &mut Directory,
     ) {
-        self.voting_timeout(cx, operations, directory);
-        directory.quarantine_timeout(cx);
-        if directory.registration_timeout(cx) {
+        self.on_voting_timeout(cx, operations, directory);
+        directory.on_quarantine_timeout(cx);
+        if directory.announce_if_due(cx) {
             self.drive_rebuild(cx, operations, directory);
             directory.schedule_recheck(cx);
         }
@@ -75,18 +75,23 @@ impl RingChange {
             return;
         }
         self.drive_cleanup(cx, operations);
-        self.clear_away(cx);
-        self.advance(cx, directory);
+        self.clear_away_if_empty(cx);
+        self.propose_next_phase(cx, directory);
         self.drive_transfers(cx, operations, directory);
     }
 
     /// Returns this node's progress in the current ring change, as reported to the members.
-    pub(crate) fn progress(&self, cluster: &Cluster, replica: &Replica, out: &Outbox) -> Progress {
+    pub(crate) fn own_progress(
+        &self,
+        cluster: &Cluster,
+        replica: &Replica,
+        out: &Outbox,
+    ) -> Progress {
         let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
         // hints, and has recorded on disk that it is empty.
         let coming = |then: &Continuation| matches!(then, Continuation::AwayCleared(_));
-        let is_away = replica.gc_epochs.is_away() || out.is_writing(coming);
+        let is_away = replica.gc_epochs.has_left_ring() || out.is_writing(coming);
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
         let pulled = self.transfers.progress(Reason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
@@ -107,12 +112,15 @@ impl RingChange {
     /// The progress of each member, this node included, as far as reported in this epoch.
     pub(crate) fn member_progress(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
         let mut all = self.reports.clone();
-        all.insert(cx.cluster.me, self.progress(cx.cluster, cx.replica, cx.out));
+        all.insert(
+            cx.cluster.me,
+            self.own_progress(cx.cluster, cx.replica, cx.out),
+        );
         all
     }
 
     fn send_due_reports(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
         if self.reported_clean != progress.clean {
             self.reported_clean = progress.clean;
             self.broadcast_until = cx.now.mono + BROADCAST_TIME;
@@ -133,29 +141,29 @@ impl RingChange {
             peers = vec![peers.swap_remove(self.next_peer)];
         }
         // Peers that do not know this node's new address can learn it only from this node.
-        peers.extend(cx.cluster.addresses.unaware());
+        peers.extend(cx.cluster.addresses.peers_to_notify());
         peers.sort_unstable();
         peers.dedup();
         for node in &peers {
-            cx.send_ring(*node, RpcId(0), RingMessage::Beat(progress));
+            cx.send_ring_message(*node, RpcId(0), RingMessage::Beat(progress));
         }
         cx.cluster.send_members(cx.out, &peers);
     }
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(crate) fn send_progress(&mut self, cx: &mut Cx<'_>, node: NodeId) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
-        cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
+        cx.send_ring_message(node, RpcId(0), RingMessage::Beat(progress));
     }
 
     /// Reports this node's progress to all others at once.
     pub(crate) fn broadcast_progress(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
         for node in peers {
-            cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
+            cx.send_ring_message(node, RpcId(0), RingMessage::Beat(progress));
         }
     }
 
@@ -172,14 +180,14 @@ impl RingChange {
             return cx.send_config(from);
         }
         if ours < progress.epoch {
-            return cx.send_ring(from, RpcId(0), RingMessage::Want);
+            return cx.send_ring_message(from, RpcId(0), RingMessage::Want);
         }
         let bytes = self.staged.to_bytes();
         if xxh3_64(&bytes) != progress.staged {
-            cx.send_ring(from, RpcId(0), RingMessage::Staged(bytes.into()));
+            cx.send_ring_message(from, RpcId(0), RingMessage::Staged(bytes.into()));
         }
-        if cx.cluster.knows(from) {
-            self.record_pending(cx, from, progress.clean);
+        if cx.cluster.is_known_node(from) {
+            self.record_nonmember_report(cx, from, progress.clean);
             if self.reports.insert(from, progress).is_none() {
                 // The peer may have adopted this configuration only after our last progress report,
                 // so report again.
@@ -190,7 +198,7 @@ impl RingChange {
     }
 
     /// Proposes the next phase of the ring change once every member has completed the current one.
-    fn advance(&mut self, cx: &mut Cx<'_>, directory: &mut Directory) {
+    fn propose_next_phase(&mut self, cx: &mut Cx<'_>, directory: &mut Directory) {
         let config = std::sync::Arc::clone(&cx.cluster.config);
         if config.phase == Phase::Stable || self.proposing.is_some() {
             return;
@@ -208,7 +216,7 @@ impl RingChange {
         if now < since + Duration::from_secs(1).saturating_mul(rank) {
             return;
         }
-        let uuid = |node| self.uuid_of(cx, directory, node);
+        let uuid = |node| self.directory_uuid_of(cx, directory, node);
         // No member is suspended during a change, so new owners may have copied from an emptied directory.
         let is_lost = |named: &Voter| uuid(named.node) != named.uuid;
         let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
@@ -217,7 +225,7 @@ impl RingChange {
         } else if config.phase == Phase::Moving {
             config.switched(uuid)
         } else if directories.any(is_lost) {
-            after_loss(cx, config.settled(uuid))
+            raise_version_floors(cx, config.settled(uuid))
         } else {
             config.settled(uuid)
         };
@@ -260,11 +268,11 @@ impl RingChange {
 
     /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
-    pub(crate) fn clear_away(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn clear_away_if_empty(&mut self, cx: &mut Cx<'_>) {
         let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
         let holds = !self.is_clean() || keeps_hints_outside(cx);
-        if outside && cx.replica.gc_epochs.is_away() && !holds {
-            gc_epochs::clear_away(cx);
+        if outside && cx.replica.gc_epochs.has_left_ring() && !holds {
+            gc_epochs::clear_away_mark(cx);
         }
     }
 
@@ -287,13 +295,13 @@ impl RingChange {
 
     /// Handles the report of a node outside the ring on whether it is empty. An empty node stays
     /// empty: it merges nothing before it rejoins the ring.
-    pub(crate) fn record_pending(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
+    pub(crate) fn record_nonmember_report(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
         if is_ring_member(&cx.cluster.config, node) {
             return;
         }
         if clean {
             let empty = &mut self.empty_outside;
-            empty.retain(|node| cx.cluster.knows(*node));
+            empty.retain(|node| cx.cluster.is_known_node(*node));
             empty.insert(node);
         } else {
             self.empty_outside.remove(&node);

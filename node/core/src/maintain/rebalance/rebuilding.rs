@@ -20,7 +20,7 @@ use crate::{
     effect::event::Event,
     maintain::{
         lifecycle::directory::Directory,
-        rebalance::{change::RingChange, floors::after_loss},
+        rebalance::{change::RingChange, floors::raise_version_floors},
         transfer::plan::{self, Reason},
     },
     runtime::{context::Cx, operation::Operations},
@@ -54,38 +54,38 @@ impl RingChange {
                 cx.out.event(Event::Rebuilt);
                 directory.set_rebuilding(cx, false);
             }
-            self.forget_rebuild(operations);
+            self.cancel_rebuild(operations);
         } else if named == NodeUuid::NONE {
             self.rebuild(cx, operations, &config);
         } else if config.voters.len() == 1 {
-            self.claim_directory(cx, &config);
+            self.propose_own_directory(cx, &config);
         } else if cx.must_rebuild() {
             if self.proposing.is_none() {
                 let note = format!("{} is being rebuilt", cx.cluster.name(me));
-                let next = after_loss(cx, config.suspending(&[me], note));
+                let next = raise_version_floors(cx, config.suspending(&[me], note));
                 self.propose_in_background(cx, &next);
             }
         } else {
-            self.name_founders(cx, directory, &config);
+            self.propose_founder_uuids(cx, directory, &config);
         }
     }
 
     /// Proposes a configuration that lists this node's data directory as valid, without a rebuild:
     /// this node is the only voting member, so no other copies exist.
-    fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+    fn propose_own_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         let node = cx.cluster.me;
         let uuid = cx.replica.identity().uuid;
         if self.proposing.is_none() {
             let why = "the only member is named".to_owned();
             let mut next = config.naming(&[Voter { node, uuid }], why);
             if config.directory(node) != Some(NodeUuid::ANY) {
-                next = after_loss(cx, next);
+                next = raise_version_floors(cx, next);
             }
             self.propose_in_background(cx, &next);
         }
     }
 
-    fn name_founders(
+    fn propose_founder_uuids(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
@@ -138,10 +138,11 @@ impl RingChange {
                 transfers: transfers.len(),
             });
             self.transfers
-                .replace(operations, Reason::Rebuild, transfers);
+                .replace_plan(operations, Reason::Rebuild, transfers);
         }
         if !self.transfers.is_complete(Reason::Rebuild) {
-            self.transfers.start(cx, operations, Reason::Rebuild);
+            self.transfers
+                .start_transfers(cx, operations, Reason::Rebuild);
         } else if self.proposing.is_none() && self.is_clean() {
             let uuid = cx.replica.identity().uuid;
             let why = format!("{} has been rebuilt", cx.cluster.name(node));
@@ -149,8 +150,8 @@ impl RingChange {
         }
     }
 
-    pub(super) fn forget_rebuild(&mut self, operations: &mut Operations) {
+    pub(super) fn cancel_rebuild(&mut self, operations: &mut Operations) {
         self.rebuild_planned_for = None;
-        self.transfers.remove(operations, Reason::Rebuild);
+        self.transfers.cancel_plan(operations, Reason::Rebuild);
     }
 }

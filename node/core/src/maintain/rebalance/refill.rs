@@ -47,7 +47,7 @@ impl Refill {
     ) {
         if cx.cluster.gaps.is_empty() {
             *self = Self::default();
-            return queue.remove(operations, Reason::Refill);
+            return queue.cancel_plan(operations, Reason::Refill);
         }
         let is_stable = cx.cluster.config.phase == Phase::Stable;
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
@@ -64,20 +64,20 @@ impl Refill {
             let placements = cluster.catalogue.placements();
             let transfers =
                 plan::refill(&cluster.config.ring, cluster.me, &placements, &cluster.gaps);
-            queue.replace(operations, Reason::Refill, transfers);
+            queue.replace_plan(operations, Reason::Refill, transfers);
         }
         if queue.is_complete(Reason::Refill) {
             // An earlier scan may miss the refetched records, and only the gap tells its reader so.
             let complete_from = *self
                 .complete_from
-                .get_or_insert_with(|| cx.out.next_ticket());
+                .get_or_insert_with(|| cx.out.peek_ticket());
             if !cx.out.is_scanning_since_before(complete_from) {
-                close(cx);
+                close_gaps(cx);
             }
             return;
         }
-        queue.start(cx, operations, Reason::Refill);
-        let sources = queue.sources(Reason::Refill);
+        queue.start_transfers(cx, operations, Reason::Refill);
+        let sources = queue.remaining_sources(Reason::Refill);
         if let Some(&node) = sources.first()
             && !sources.iter().any(|source| cluster.reaches(*source))
             && self.waits_for.replace(node) != Some(node)
@@ -89,13 +89,13 @@ impl Refill {
 
 /// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the
 /// disk is full, the next call of `drive` tries again.
-fn close(cx: &mut Cx<'_>) {
+fn close_gaps(cx: &mut Cx<'_>) {
     if !cx
         .out
         .is_writing(|then| matches!(then, Continuation::Refilled(_)))
     {
         for gap in &cx.cluster.gaps {
-            cx.out.emit_first(InternalEvent::LossEnding(
+            cx.out.emit_urgent(InternalEvent::LossEnding(
                 Loss::Gap(*gap),
                 vec![gap.close()],
             ));

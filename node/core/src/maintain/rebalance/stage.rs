@@ -71,7 +71,7 @@ impl StageOp {
 impl Operation for StageOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.stored.collect(cx, reply),
+            Input::Reply(reply) => self.stored.record_reply(cx, reply),
             Input::Timeout if self.deadline <= cx.now.mono => return self.timed_out(cx),
             Input::Timeout => self.stored.resend_if_due(cx),
             Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {}

@@ -30,7 +30,9 @@ use crate::{
     },
     maintain::{
         lifecycle::directory::Directory,
-        rebalance::{change::RingChange, floors::catalogue_for, stage::StageOp, voting::VotersUp},
+        rebalance::{
+            change::RingChange, floors::catalogue_for_epoch, stage::StageOp, voting::VotersUp,
+        },
     },
     message::{Principal, RpcId, ring::RingMessage},
     runtime::{
@@ -57,7 +59,7 @@ fn change_in_progress(cx: &Cx<'_>) -> ErrorBody {
 
 /// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
 /// last member of a site can be removed only after the buckets have left that site.
-fn declares_lost(cx: &Cx<'_>, change: &StagedChange) -> bool {
+fn gives_up_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;
     let is_down = |site| {
         ring.members_in(site)
@@ -98,7 +100,7 @@ struct Commit<'a> {
 }
 
 impl RingChange {
-    pub(crate) fn request(
+    pub(crate) fn on_ring_request(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -131,7 +133,7 @@ impl RingChange {
             }
             RingRequest::Abort => self.abort(cx, directory, origin, deadline)?,
             RingRequest::Transfers => {
-                let answer = self.ring_answer(cx);
+                let answer = self.ring_status(cx);
                 cx.reply(origin, Response::RingChange(Box::new(answer)));
             }
         }
@@ -140,8 +142,8 @@ impl RingChange {
 
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
-        let changes = resolve(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable && !declares_lost(cx, change) {
+        let changes = resolve_staged_change(cx, change)?;
+        if cx.cluster.config.phase != Phase::Stable && !gives_up_lost_nodes(cx, change) {
             return Err(change_in_progress(cx));
         }
         let mut next = self.staged.clone();
@@ -178,9 +180,9 @@ impl RingChange {
     ) {
         let handle = cx.out.new_handle();
         let staged = self.staged.to_bytes().into();
-        let answer = self.ring_answer(cx);
+        let answer = self.ring_status(cx);
         let op = StageOp::start(cx, handle, origin, staged, answer, deadline);
-        operations.run(handle, op);
+        operations.register(handle, op);
         // A member gets its own request, and stores the changes then.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
             self.store_staged(cx, StagedWaiter::Nobody);
@@ -200,10 +202,10 @@ impl RingChange {
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
-    pub(crate) fn staged_stored(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
+    pub(crate) fn on_staged_stored(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
         if let StagedWaiter::Peer(node, id) = waiter {
             let hash = xxh3_64(&self.staged.to_bytes());
-            cx.send_ring(node, id, RingMessage::StagedIs(hash));
+            cx.send_ring_message(node, id, RingMessage::StagedIs(hash));
         }
     }
 
@@ -237,13 +239,13 @@ impl RingChange {
         if request.force.is_some() {
             note = format!("FORCED by {}: {note}", request.by);
         }
-        let uuid = |node| self.uuid_of(cx, directory, node);
+        let uuid = |node| self.directory_uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
         let epoch = RingEpoch::new(stable.epoch.get() + 1);
-        let mut catalogue = catalogue_for(cx, epoch);
+        let mut catalogue = catalogue_for_epoch(cx, epoch);
         catalogue.set_placements(&plan.old, &plan.buckets);
         if request.force.is_some() {
-            catalogue.record_force(epoch);
+            catalogue.record_forced_change(epoch);
         }
         let is_loss = request.force.is_some() || !plan.dead.is_empty();
         if is_loss {
@@ -255,11 +257,11 @@ impl RingChange {
         }
         let voters = self.voters_up(cx, directory, &stable);
         if let Some(cluster) = request.force {
-            may_force(cx, cluster, voters)?;
-            self.force(cx, directory, origin, config);
+            check_may_force(cx, cluster, voters)?;
+            self.force_commit(cx, directory, origin, config);
             return Ok(());
         }
-        self.may_propose(cx, voters)?;
+        self.check_may_propose(cx, voters)?;
         if cx.cluster.config.phase == Phase::Stable {
             self.propose(cx, &config, Some(origin), deadline);
         } else {
@@ -310,7 +312,11 @@ impl RingChange {
         }
     }
 
-    fn may_propose(&self, cx: &Cx<'_>, VotersUp { up, all }: VotersUp) -> Result<(), ErrorBody> {
+    fn check_may_propose(
+        &self,
+        cx: &Cx<'_>,
+        VotersUp { up, all }: VotersUp,
+    ) -> Result<(), ErrorBody> {
         if 2 * up > all {
             if self.proposing.is_some() {
                 return Err(conflict("another change is being agreed on; try again"));
@@ -328,7 +334,7 @@ impl RingChange {
     }
 
     /// Adopts a configuration without a vote, for the case that a majority is gone for good.
-    fn force(
+    fn force_commit(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
@@ -346,7 +352,7 @@ impl RingChange {
             note: config.note.clone(),
         });
         self.forced_by = Some(origin);
-        Self::learn(cx, directory, Arc::new(config));
+        Self::learn_config(cx, directory, Arc::new(config));
     }
 
     fn abort(
@@ -357,7 +363,7 @@ impl RingChange {
         deadline: Instant,
     ) -> Result<(), ErrorBody> {
         let config = Arc::clone(&cx.cluster.config);
-        let Some(back) = config.aborted(|node| self.uuid_of(cx, directory, node)) else {
+        let Some(back) = config.aborted(|node| self.directory_uuid_of(cx, directory, node)) else {
             let message = match config.phase {
                 Phase::Switched => {
                     "reads ask the new ring already: the change cannot be aborted. If it waits for a \
@@ -370,13 +376,13 @@ impl RingChange {
         // Drop this node's proposal to advance the ring change: it would compete with the abort.
         self.proposing
             .take_if(|proposing| proposing.is_background());
-        self.may_propose(cx, self.voters_up(cx, directory, &config))?;
+        self.check_may_propose(cx, self.voters_up(cx, directory, &config))?;
         self.propose(cx, &back, Some(origin), deadline);
         Ok(())
     }
 
     /// The state of the ring, the staged changes, and the progress of every member.
-    pub(crate) fn ring_answer(&self, cx: &Cx<'_>) -> RingStatus {
+    pub(crate) fn ring_status(&self, cx: &Cx<'_>) -> RingStatus {
         let config = &cx.cluster.config;
         let reports = self.member_progress(cx);
         let mut nodes = config.concerned();
@@ -502,7 +508,11 @@ impl RingChange {
     }
 }
 
-fn may_force(cx: &Cx<'_>, cluster: &str, VotersUp { up, all }: VotersUp) -> Result<(), ErrorBody> {
+fn check_may_force(
+    cx: &Cx<'_>,
+    cluster: &str,
+    VotersUp { up, all }: VotersUp,
+) -> Result<(), ErrorBody> {
     if cluster != cx.cluster.name {
         let message = "to force a change, type the name of the cluster";
         return Err(invalid(message));
@@ -516,7 +526,7 @@ fn may_force(cx: &Cx<'_>, cluster: &str, VotersUp { up, all }: VotersUp) -> Resu
 }
 
 /// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
-fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
+fn resolve_staged_change(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
     let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
         let id = NodeId::of_name(name);
         // A node that has just left the ring is still listed in the configuration's old ring.

@@ -108,7 +108,7 @@ impl RingChange {
         let Some(proposing) = &mut self.proposing else {
             return;
         };
-        let ballot = proposing.proposer.begin();
+        let ballot = proposing.proposer.begin_ballot();
         self.round = self.round.max(ballot.round);
         proposing.beaten = false;
         proposing.again = cx.now.mono + pause;
@@ -121,7 +121,7 @@ impl RingChange {
             return;
         };
         let epoch = RingEpoch::new(proposing.proposer.epoch());
-        let Some((ballot, value, silent)) = proposing.proposer.open() else {
+        let Some((ballot, value, silent)) = proposing.proposer.pending_request() else {
             return;
         };
         for node in silent {
@@ -133,11 +133,11 @@ impl RingChange {
                     value: value.clone(),
                 },
             };
-            cx.send_ring(node, RpcId(0), message);
+            cx.send_ring_message(node, RpcId(0), message);
         }
     }
 
-    pub(crate) fn prepare(
+    pub(crate) fn on_prepare(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
@@ -145,7 +145,7 @@ impl RingChange {
         epoch: RingEpoch,
         ballot: Ballot,
     ) {
-        if is_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
+        if send_config_if_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
             return;
         }
         if let Some(acceptor) = &mut self.acceptor {
@@ -155,7 +155,7 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn accept(
+    pub(crate) fn on_accept(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
@@ -164,7 +164,7 @@ impl RingChange {
         ballot: Ballot,
         value: Bytes,
     ) {
-        if is_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
+        if send_config_if_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
             return;
         }
         let config = ClusterConfig::from_bytes(&value);
@@ -181,7 +181,7 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn voted(
+    pub(crate) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
@@ -196,7 +196,7 @@ impl RingChange {
         if proposing.proposer.epoch() != epoch.get() {
             return;
         }
-        match proposing.proposer.vote(from, ballot, vote) {
+        match proposing.proposer.on_vote(from, ballot, vote) {
             ProposerStep::Wait => {}
             ProposerStep::Propose(..) => self.resend_ballot(cx),
             ProposerStep::Preempted => {
@@ -208,7 +208,7 @@ impl RingChange {
             ProposerStep::Chosen(value) => {
                 if let Ok(config) = ClusterConfig::from_bytes(&value) {
                     broadcast_decision(cx, &config);
-                    Self::learn(cx, directory, Arc::new(config));
+                    Self::learn_config(cx, directory, Arc::new(config));
                 }
             }
         }
@@ -216,9 +216,9 @@ impl RingChange {
 
     /// Ends this node's proposal if the adopted configuration decides its epoch, and answers the
     /// proposal's client.
-    pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+    pub(crate) fn finish_proposal(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
         if let Some(origin) = self.forced_by.take() {
-            let answer = self.ring_answer(cx);
+            let answer = self.ring_status(cx);
             cx.reply(origin, Response::RingChange(Box::new(answer)));
         }
         let epoch = config.epoch.get();
@@ -229,12 +229,12 @@ impl RingChange {
         let Some(origin) = proposing.origin else {
             return;
         };
-        let won = config.to_bytes()[..] == proposing.proposer.wanted()[..];
+        let won = config.to_bytes()[..] == proposing.proposer.own_value()[..];
         if won && let Some(next) = &proposing.then {
             return self.propose(cx, next, Some(origin), proposing.deadline);
         }
         let response = if won {
-            Response::RingChange(Box::new(self.ring_answer(cx)))
+            Response::RingChange(Box::new(self.ring_status(cx)))
         } else {
             let message = format!(
                 "another change was agreed on first: ring {epoch} is {} ({}). Run ring plan again",
@@ -248,7 +248,7 @@ impl RingChange {
 
     /// Resends this node's configuration proposal, or ends it at its deadline. Without a proposal,
     /// proposes any configuration that this node accepted and that was not chosen in time.
-    pub(crate) fn voting_timeout(
+    pub(crate) fn on_voting_timeout(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -265,7 +265,7 @@ impl RingChange {
                     let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
                     cx.reply(origin, Response::Error(error));
                 }
-                self.propose_definitions(cx, operations, directory);
+                self.propose_waiting_change(cx, operations, directory);
             } else if proposing.again <= now {
                 if proposing.beaten {
                     self.begin_ballot(cx);
@@ -301,7 +301,12 @@ impl RingChange {
     }
 
     /// The uuid of the data directory that a member last reported or announced; zero if unknown.
-    pub(crate) fn uuid_of(&self, cx: &Cx<'_>, directory: &Directory, node: NodeId) -> NodeUuid {
+    pub(crate) fn directory_uuid_of(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        node: NodeId,
+    ) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.identity().uuid;
         }
@@ -319,7 +324,7 @@ impl RingChange {
         config: &ClusterConfig,
     ) -> VotersUp {
         let up = config.voters.iter().filter(|voter| {
-            let uuid = match self.uuid_of(cx, directory, voter.node) {
+            let uuid = match self.directory_uuid_of(cx, directory, voter.node) {
                 NodeUuid::ANY => voter.uuid,
                 known => known,
             };
@@ -364,7 +369,7 @@ fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
     for node in config.concerned() {
         if node != cx.cluster.me {
             let message = RingMessage::ClusterConfig(bytes.clone());
-            cx.send_ring(node, RpcId(0), message);
+            cx.send_ring_message(node, RpcId(0), message);
         }
     }
 }
@@ -394,7 +399,7 @@ fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
 }
 
 /// Returns true if `epoch` is already decided, and then sends the proposer the current configuration.
-fn is_decided(cx: &mut Cx<'_>, from: NodeId, epoch: RingEpoch) -> bool {
+fn send_config_if_decided(cx: &mut Cx<'_>, from: NodeId, epoch: RingEpoch) -> bool {
     let decided = epoch <= cx.cluster.config.epoch;
     if decided {
         cx.send_config(from);

@@ -40,7 +40,7 @@ pub(super) fn replica_bytes(
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
-fn needs_w(bucket: &BucketInfo) -> &'static str {
+fn requests_needing_w(bucket: &BucketInfo) -> &'static str {
     if mode::of(bucket).uses_consensus() {
         "reads and writes"
     } else {
@@ -122,17 +122,17 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
 
 impl PlanWarnings<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.lost();
-        warnings.extend(self.lost_sites());
-        warnings.extend(self.capacity());
-        warnings.extend(self.few_replicas());
-        warnings.extend(self.waits());
-        warnings.extend(self.quorums());
+        let mut warnings = self.lost_key_warnings();
+        warnings.extend(self.lost_site_warnings());
+        warnings.extend(self.disk_space_warnings());
+        warnings.extend(self.few_replicas_warning());
+        warnings.extend(self.down_nodes_warning());
+        warnings.extend(self.quorum_warnings());
         warnings
     }
 
     /// Warns about buckets in which some keys have all their replicas on members that the plan declares dead.
-    fn lost(&self) -> Vec<String> {
+    fn lost_key_warnings(&self) -> Vec<String> {
         let all = self.old.partitions().count();
         let is_lost = |at: &u32, placement: Placement| {
             let owners = self.old.partition_owners(Partition(*at), placement);
@@ -160,7 +160,7 @@ impl PlanWarnings<'_> {
     }
 
     /// Warns about sites whose members are all declared dead.
-    fn lost_sites(&self) -> Vec<String> {
+    fn lost_site_warnings(&self) -> Vec<String> {
         let is_dead = |site: &&str| {
             self.old
                 .members_in(site)
@@ -176,7 +176,7 @@ impl PlanWarnings<'_> {
     }
 
     /// Warns about nodes that get more data than they have room for.
-    fn capacity(&self) -> Vec<String> {
+    fn disk_space_warnings(&self) -> Vec<String> {
         let mut gets: BTreeMap<NodeId, u64> = BTreeMap::new();
         for step in &self.plan.moves {
             *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
@@ -196,7 +196,7 @@ impl PlanWarnings<'_> {
             .collect()
     }
 
-    fn waits(&self) -> Option<String> {
+    fn down_nodes_warning(&self) -> Option<String> {
         let names: Vec<String> = self.down.iter().map(|node| (self.name)(*node)).collect();
         (!names.is_empty()).then(|| {
             format!(
@@ -207,7 +207,7 @@ impl PlanWarnings<'_> {
     }
 
     /// Warns about buckets that were created with few replicas. They do not grow with the ring.
-    fn few_replicas(&self) -> Option<String> {
+    fn few_replicas_warning(&self) -> Option<String> {
         let count = |ring: &Ring| ring.members().len();
         let old = count(self.old);
         let new = count(&self.plan.ring);
@@ -225,7 +225,7 @@ impl PlanWarnings<'_> {
     }
 
     /// Warns about buckets whose writes need more old or new owners than are up.
-    fn quorums(&self) -> Vec<String> {
+    fn quorum_warnings(&self) -> Vec<String> {
         let new = &self.plan.ring;
         let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
         let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
@@ -246,7 +246,7 @@ impl PlanWarnings<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let what = needs_w(bucket);
+                let what = requests_needing_w(bucket);
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{what} of bucket {name} fail in {short} partitions while data moves: they \

@@ -132,13 +132,13 @@ impl AntiEntropy {
         }
     }
 
-    fn task(&mut self) -> u64 {
+    fn new_task_id(&mut self) -> u64 {
         self.next_task += 1;
         self.next_task
     }
 
     /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
-    fn refresh(&mut self, cx: &mut Cx<'_>) {
+    fn refresh_pairs(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
         if !self
             .layout
@@ -151,7 +151,7 @@ impl AntiEntropy {
         for key in keys {
             let pair = before.remove(&key).unwrap_or_else(|| Pair {
                 next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
-                after_failure: Resend::new(RETRY_MIN).at_most(RETRY_MAX),
+                after_failure: Resend::new(RETRY_MIN).with_max_pause(RETRY_MAX),
                 agreed: None,
                 repair_seq: 0,
                 behind: 0,
@@ -171,16 +171,16 @@ impl AntiEntropy {
     }
 
     /// Returns when anti-entropy next checks for work that is due.
-    pub(crate) const fn ticks_at(&self) -> Instant {
+    pub(crate) const fn next_tick_at(&self) -> Instant {
         self.next_tick
     }
 
     fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
-        self.refresh(cx);
-        if self.expiry.take_expired(cx) {
-            self.scrub.expedite();
+        self.refresh_pairs(cx);
+        if self.expiry.take_scan_due(cx) {
+            self.scrub.expedite_next_pass();
         }
         let started = cx.cluster.started;
         let led = self
@@ -211,7 +211,7 @@ impl AntiEntropy {
             if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
                 continue;
             }
-            let id = self.task();
+            let id = self.new_task_id();
             // An operator's request compares all leaves.
             let state = self
                 .pairs
@@ -227,30 +227,30 @@ impl AntiEntropy {
             });
             let session = Session::new(cx, id, pair, self.repair_seq, backed_off);
             self.sessions.insert(id, session);
-            self.advance(cx, id);
+            self.advance_session(cx, id);
         }
     }
 
     /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
-    fn scan(&mut self, cx: &mut Cx<'_>) {
+    fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let audit = self.scrub.is_due(now) && self.expiry.next_timeout(now).is_none();
-        if now < self.scan_paused_until || (!self.forest.has_work() && !audit) {
+        if now < self.scan_paused_until || (!self.forest.has_leaves_to_scan() && !audit) {
             return;
         }
         if self.forest.is_scanning() {
             return;
         }
-        if let Some(command) = self.forest.begin(cx.out.ticket(), audit) {
+        if let Some(command) = self.forest.begin_scan(cx.out.new_ticket(), audit) {
             self.scan_begun = now;
             if audit {
-                self.scrub.begin();
+                self.scrub.ensure_pass_started();
             }
             cx.out.scan(Purpose::Trees, command);
         }
     }
 
-    fn advance(&mut self, cx: &mut Cx<'_>, id: u64) {
+    fn advance_session(&mut self, cx: &mut Cx<'_>, id: u64) {
         self.with_session(cx, id, Session::advance);
     }
 
@@ -275,11 +275,11 @@ impl AntiEntropy {
         if outcome == SessionStatus::Going {
             self.sessions.insert(id, session);
         } else {
-            self.ended(cx, &session, outcome);
+            self.on_session_ended(cx, &session, outcome);
         }
     }
 
-    fn ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
+    fn on_session_ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
         let now = cx.now.mono;
         let interval = cx.limits.anti_entropy_interval;
         let jitter = cx.jitter(interval / 2);
@@ -304,7 +304,7 @@ impl AntiEntropy {
             if tally.moved_keys > 0 {
                 pair.after_failure.reset();
             }
-            let wait = pair.after_failure.double();
+            let wait = pair.after_failure.double_pause();
             pair.next = now + wait.min(interval) + jitter / 4;
         } else {
             pair.trouble = "";
@@ -346,7 +346,7 @@ impl AntiEntropy {
             });
             return;
         }
-        let task = self.task();
+        let task = self.new_task_id();
         let trees = Trees {
             forest: &mut self.forest,
             layout: &self.layout,
@@ -361,7 +361,15 @@ impl AntiEntropy {
                 let wanted = Wanted::Keys(
                     cx.limits.chunk_records * layout::batch_limits(cx.cluster, from).chunks_listed,
                 );
-                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+                PendingAnswer::start_leaf_scan(
+                    cx,
+                    &trees,
+                    (from, id),
+                    placement,
+                    leaves,
+                    range,
+                    wanted,
+                )
             }
             TreeMessage::AskChunks {
                 placement,
@@ -372,12 +380,26 @@ impl AntiEntropy {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
                 let wanted = Wanted::Sums(ends, cx.limits.chunk_records);
-                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+                PendingAnswer::start_leaf_scan(
+                    cx,
+                    &trees,
+                    (from, id),
+                    placement,
+                    leaves,
+                    range,
+                    wanted,
+                )
             }
-            TreeMessage::Pull { record_keys } => {
-                Some(PendingAnswer::pull(cx, from, id, task, record_keys))
-            }
-            TreeMessage::Push { records } => Some(PendingAnswer::push(cx, from, id, task, records)),
+            TreeMessage::Pull { record_keys } => Some(PendingAnswer::start_pull_reads(
+                cx,
+                from,
+                id,
+                task,
+                record_keys,
+            )),
+            TreeMessage::Push { records } => Some(PendingAnswer::start_push_merges(
+                cx, from, id, task, records,
+            )),
             TreeMessage::Ask { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
@@ -390,12 +412,15 @@ impl AntiEntropy {
         };
         if let Some(answer) = answer {
             self.answers.insert(task, answer);
-            self.send_finished(cx, task);
+            self.send_answer_if_done(cx, task);
         }
     }
 
-    fn send_finished(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self.answers.get(&task).is_some_and(PendingAnswer::finished)
+    fn send_answer_if_done(&mut self, cx: &mut Cx<'_>, task: u64) {
+        if self
+            .answers
+            .get(&task)
+            .is_some_and(PendingAnswer::is_finished)
             && let Some(answer) = self.answers.remove(&task)
         {
             let to = answer.from;
@@ -404,7 +429,13 @@ impl AntiEntropy {
         }
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: &TreeMessage) {
+    fn answer_hash_request(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        question: &TreeMessage,
+    ) {
         let TreeMessage::Ask {
             epoch,
             placement,
@@ -415,7 +446,7 @@ impl AntiEntropy {
             return;
         };
         for leaf in doubtful.iter().take(BatchLimits::NEAR.leaves) {
-            self.forest.doubt((*leaf).min(LEAVES - 1));
+            self.forest.mark_for_rescan((*leaf).min(LEAVES - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::OtherRing
@@ -429,7 +460,7 @@ impl AntiEntropy {
             layout: &self.layout,
         };
         let body = if readiness == TreeReadiness::Ready {
-            answer::sums(&trees, from, *placement, branches)
+            answer::differing_subtrees(&trees, from, *placement, branches)
         } else {
             let differing = Vec::new();
             TreeMessage::Sums {
@@ -440,7 +471,7 @@ impl AntiEntropy {
         answer::send(cx, from, id, body);
     }
 
-    fn scanned_own(
+    fn on_tree_scan_page(
         &mut self,
         cx: &mut Cx<'_>,
         candidates: &mut Queue,
@@ -451,17 +482,19 @@ impl AntiEntropy {
     ) {
         let replica = &cx.replica;
         let catalogue = &cx.cluster.catalogue;
-        let progress = self.forest.scanned(ticket, items, more, replica, catalogue);
+        let progress = self
+            .forest
+            .on_page_scanned(ticket, items, more, replica, catalogue);
         for (store_key, _) in items.iter().flatten() {
             if let Some(key) =
                 RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
             {
                 cx.replica.occupancy.insert(&key);
-                self.scrub.count(cx, &key);
+                self.scrub.count_collection_item(cx, &key);
             }
         }
         if let Some(leaf) = progress.complete_below {
-            cx.replica.occupancy.complete_below(first_token(leaf));
+            cx.replica.occupancy.mark_scanned_below(first_token(leaf));
         }
         let sizes = items
             .iter()
@@ -469,9 +502,9 @@ impl AntiEntropy {
             .map(|(key, value)| key.len() + value.len());
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
-        self.scrub.page(records, bytes, progress.damaged);
-        self.scrub.step(cx, recovering);
-        self.expiry.found(cx, progress.mortal);
+        self.scrub.record_page(records, bytes, progress.damaged);
+        self.scrub.reread_damaged(cx, recovering);
+        self.expiry.queue_expired(cx, progress.mortal);
         self.removed += progress.dropped.len() as u64;
         for record_key in progress.dropped {
             // The result is ignored: if the replica refuses the job, the next scan finds the record
@@ -485,7 +518,7 @@ impl AntiEntropy {
         if progress.is_first {
             candidates.begin_pass();
         }
-        candidates.found(progress.gc_candidates, |key| gc::proposal(cx, key));
+        candidates.enqueue_due(progress.gc_candidates, |key| gc::proposal(cx, key));
         if progress.round {
             candidates.end_pass();
         }
@@ -499,56 +532,61 @@ impl AntiEntropy {
         }
         let now = cx.now.mono;
         let took = now.since(self.scan_begun).max(Duration::from_millis(1));
-        let pause = cx.governor.pause_for(Work::Scrub, took);
+        let pause = cx.governor.pause_after_step(Work::Scrub, took);
         self.scan_paused_until = now + pause;
-        if !self.forest.has_work() {
+        if !self.forest.has_leaves_to_scan() {
             let per_second = cx.limits.scrub_bytes_per_second;
-            self.scan_paused_until = now + pause.max(self.scrub.pace(bytes, per_second));
+            self.scan_paused_until =
+                now + pause.max(self.scrub.pause_after_page(bytes, per_second));
         }
         if progress.round {
-            self.scrub.round(cx);
+            self.scrub.on_scan_complete(cx);
         }
     }
 
     /// Schedules the expiry of a record that the store has written.
-    pub(crate) fn changed(&mut self, change: &RecordChange) {
-        self.expiry.stored(&change.new);
+    pub(crate) fn on_record_changed(&mut self, change: &RecordChange) {
+        self.expiry.track_stored_record(&change.new);
     }
 
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
     pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
-        self.forest.doubt(leaf_of(token));
+        self.forest.mark_for_rescan(leaf_of(token));
     }
 
     /// Handles a peer's anti-entropy request or answer.
-    pub(crate) fn message(
+    pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
         id: RpcId,
         message: TreeMessage,
     ) {
-        self.refresh(cx);
+        self.refresh_pairs(cx);
         match message {
-            TreeMessage::Ask { .. } => self.ask(cx, from, id, &message),
+            TreeMessage::Ask { .. } => self.answer_hash_request(cx, from, id, &message),
             TreeMessage::AskLeaves { .. }
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. } => {
                 self.start_answer(cx, from, id, message);
             }
-            TreeMessage::Agreed { placement, ms_ago } => self.agreed(cx, (from, placement), ms_ago),
-            TreeMessage::AskRoots(AskRoots { compare }) => self.roots(cx, from, id, compare),
+            TreeMessage::Agreed { placement, ms_ago } => {
+                self.record_peer_agreement(cx, (from, placement), ms_ago);
+            }
+            TreeMessage::AskRoots(AskRoots { compare }) => {
+                self.on_roots_request(cx, from, id, compare);
+            }
             TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
             | TreeMessage::Chunks { .. }
             | TreeMessage::Pushed { .. } => {
-                let found = self.sessions.values().find(|s| s.expects(from, id));
+                let found = self.sessions.values().find(|s| s.expects_reply(from, id));
                 if let Some(session) = found.map(Session::id) {
                     self.with_session(cx, session, |session, cx, trees| {
-                        session.answer(cx, trees, message)
+                        session.on_reply(cx, trees, message)
                     });
                 }
             }
@@ -558,7 +596,13 @@ impl AntiEntropy {
     }
 
     /// Handles the result of a replica job that anti-entropy has submitted.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, record_key: &RecordKey, done: Done) {
+    pub(crate) fn on_job_done(
+        &mut self,
+        cx: &mut Cx<'_>,
+        task: u64,
+        record_key: &RecordKey,
+        done: Done,
+    ) {
         if task == REREAD_TASK {
             return self.scrub.handle_reread(cx, record_key, &done);
         }
@@ -572,11 +616,11 @@ impl AntiEntropy {
         }
         let gc_epoch = cx.replica.gc_epoch(record_key.token);
         if let Some(answer) = self.answers.get_mut(&task) {
-            answer.done(record_key, done, gc_epoch);
-            self.send_finished(cx, task);
+            answer.on_job_done(record_key, done, gc_epoch);
+            self.send_answer_if_done(cx, task);
         } else {
             self.with_session(cx, task, |session, _, _| {
-                session.done(record_key, done, gc_epoch);
+                session.on_job_done(record_key, done, gc_epoch);
                 SessionStatus::Going
             });
         }
@@ -584,7 +628,7 @@ impl AntiEntropy {
 
     /// Handles a page of the store that anti-entropy has requested. Keys whose tombstones may be
     /// collected are added to `candidates`.
-    pub(crate) fn scanned(
+    pub(crate) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
         candidates: &mut Queue,
@@ -594,14 +638,14 @@ impl AntiEntropy {
         more: bool,
     ) {
         if self.forest.is_waiting_for(ticket) {
-            return self.scanned_own(cx, candidates, recovering, ticket, items, more);
+            return self.on_tree_scan_page(cx, candidates, recovering, ticket, items, more);
         }
         let mut trees = Trees {
             forest: &mut self.forest,
             layout: &self.layout,
         };
         for (task, answer) in &mut self.answers {
-            match answer.scanned(cx, &mut trees, ticket, items, more) {
+            match answer.on_page_scanned(cx, &mut trees, ticket, items, more) {
                 None => {}
                 Some(false) => return,
                 Some(true) => {
@@ -617,19 +661,19 @@ impl AntiEntropy {
         }
         let mut found = None;
         for (id, session) in &mut self.sessions {
-            if session.scanned(cx, &mut trees, ticket, items, more) {
+            if session.on_page_scanned(cx, &mut trees, ticket, items, more) {
                 found = Some(*id);
                 break;
             }
         }
         if let Some(id) = found {
-            self.advance(cx, id);
+            self.advance_session(cx, id);
         }
     }
 
     /// Schedules the Merkle tree comparisons with a peer earlier, because it was down and may have
     /// missed writes.
-    pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+    pub(crate) fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
             pair.next = pair.next.min(soon);
@@ -639,15 +683,15 @@ impl AntiEntropy {
 
     /// Runs the work that is due. Early calls are harmless. `recovering` is the number of damaged
     /// records that are being recovered.
-    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         let now = cx.now.mono;
         if self.next_tick <= now {
             self.tick(cx);
         }
-        self.expiry.step(cx);
-        self.scrub.step(cx, recovering);
-        self.scan(cx);
-        let due = |session: &&Session| session.wake().is_some_and(|wake| wake <= now);
+        self.expiry.remove_expired_batch(cx);
+        self.scrub.reread_damaged(cx, recovering);
+        self.scan_next_page(cx);
+        let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
         let due: Vec<u64> = self
             .sessions
             .values()
@@ -655,17 +699,21 @@ impl AntiEntropy {
             .map(Session::id)
             .collect();
         for id in due {
-            self.advance(cx, id);
+            self.advance_session(cx, id);
         }
     }
 
     /// When `timeout` should be called next.
     pub(crate) fn poll_timeout(&self) -> Instant {
         let expiry = self.expiry.next_timeout(self.next_tick);
-        let next_timeout = self.sessions.values().filter_map(Session::wake).min();
+        let next_timeout = self
+            .sessions
+            .values()
+            .filter_map(Session::next_timeout)
+            .min();
         let mut next = next_timeout.map_or(self.next_tick, |wake| wake.min(self.next_tick));
         if !self.forest.is_scanning() {
-            let scan = if self.forest.has_work() {
+            let scan = if self.forest.has_leaves_to_scan() {
                 self.scan_paused_until
             } else if let Some(expiry) = expiry {
                 expiry
@@ -681,19 +729,19 @@ impl AntiEntropy {
 
     /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
     /// requests a new scan.
-    pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
+    pub(crate) fn on_scrub_request(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;
         if begin {
             if self.scrub.request_pass(now) {
-                self.forest.rewind();
+                self.forest.restart_audit();
             }
             self.scan_paused_until = now;
         }
-        self.scrub.progress(now, self.forest.reached_millionths())
+        self.scrub.progress(now, self.forest.scanned_millionths())
     }
 
     /// Returns the ids of the sessions in progress.
-    pub(crate) fn comparisons(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn session_ids(&self) -> impl Iterator<Item = u64> {
         self.sessions.keys().copied()
     }
 
@@ -702,13 +750,13 @@ impl AntiEntropy {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.answers.len(), ANSWERS_MAX),
-            ("tree_doubts", self.forest.doubts(), LEAVES as usize),
+            ("tree_doubts", self.forest.rescan_count(), LEAVES as usize),
         ]
     }
 
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
-    pub(crate) fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
+    pub(crate) fn repair_backlog(&self) -> (u64, Option<(NodeId, Instant)>) {
         self.behind
     }
 
@@ -719,16 +767,20 @@ impl AntiEntropy {
     }
 
     /// When the last scrub, a scan of all records for damage, ended.
-    pub(crate) fn scrubbed(&self) -> Option<Instant> {
-        self.scrub.ended()
+    pub(crate) fn last_scrub_at(&self) -> Option<Instant> {
+        self.scrub.last_pass_ended_at()
     }
 
     /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
     /// agree, or if the trees are not ready.
-    pub(crate) fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
+    pub(crate) fn audit_trees(
+        &self,
+        cluster: &Cluster,
+        objects: &[(Bytes, Bytes)],
+    ) -> Option<String> {
         self.is_ready()
             .then(|| {
-                self.forest.differs(
+                self.forest.find_mismatch(
                     &cluster.context_key,
                     cluster.me,
                     objects,
@@ -740,16 +792,16 @@ impl AntiEntropy {
 
     /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
     /// `None` if they agree, or if a restart would not use the hashes.
-    pub(crate) fn audit_stored(
+    pub(crate) fn audit_stored_hashes(
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let mut next = Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life());
-        next.loaded(&Ok(stored), false, &cluster.catalogue);
+        next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {
-                next.differs(
+                next.find_mismatch(
                     &cluster.context_key,
                     cluster.me,
                     objects,
@@ -761,6 +813,6 @@ impl AntiEntropy {
 
     /// True if the Merkle trees cover all stored records.
     pub(crate) fn is_ready(&self) -> bool {
-        self.forest.is_sure()
+        self.forest.is_up_to_date()
     }
 }

@@ -43,7 +43,11 @@ impl SiteLags {
 
     /// Returns each site's lag from this process's comparisons, or else the stored one. `now_ms` is the
     /// cluster's time.
-    pub(crate) fn complete(&self, mut lags: Vec<SiteLag>, now_ms: Option<u64>) -> Vec<SiteLag> {
+    pub(crate) fn fill_in_stored_lags(
+        &self,
+        mut lags: Vec<SiteLag>,
+        now_ms: Option<u64>,
+    ) -> Vec<SiteLag> {
         for lag in &mut lags {
             let stored = || Some(now_ms?.saturating_sub(*self.agreed_ms.get(&lag.site)?) / 1_000);
             lag.agreed_seconds_ago = lag.agreed_seconds_ago.or_else(stored);
@@ -52,7 +56,7 @@ impl SiteLags {
     }
 
     /// Stores the lags from time to time. It needs no timer: the comparisons wake the node often enough.
-    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, sync: &AntiEntropy) {
+    pub(crate) fn persist_if_due(&mut self, cx: &mut Cx<'_>, sync: &AntiEntropy) {
         if cx.now.mono < self.next {
             return;
         }

@@ -102,10 +102,10 @@ impl Scrub {
     }
 
     /// Shortens the pause before the next pass, because expired values wait for removal.
-    pub(crate) fn expedite(&mut self) {
+    pub(crate) fn expedite_next_pass(&mut self) {
         if let Some(pass) = &mut self.pass {
             pass.has_missed = true;
-        } else if let Some(ended) = self.ended() {
+        } else if let Some(ended) = self.last_pass_ended_at() {
             self.from = self.from.min(ended + EXPIRY_PAUSE);
         }
     }
@@ -137,7 +137,7 @@ impl Scrub {
     }
 
     /// Records that the scan has requested a page, and starts a pass if none is running.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn ensure_pass_started(&mut self) {
         let request_seq = self.wished;
         self.pass.get_or_insert_with(|| Pass {
             request_seq,
@@ -146,7 +146,7 @@ impl Scrub {
     }
 
     /// Counts a scanned page, and queues its damaged records for a second read.
-    pub(crate) fn page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
+    pub(crate) fn record_page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
             pass.bytes += bytes as u64;
@@ -156,7 +156,7 @@ impl Scrub {
     }
 
     /// Counts a record towards its collection. The items of a collection follow each other.
-    pub(crate) fn count(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
+    pub(crate) fn count_collection_item(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
         let Some(Pass {
             collection: (last, count),
             ..
@@ -172,13 +172,13 @@ impl Scrub {
         };
         if *count == MANY_ITEMS {
             cx.out.event(Event::ManyItems {
-                key: key.detached(),
+                key: key.deep_copy(),
             });
         }
     }
 
     /// How long to pause after a page of this size.
-    pub(crate) fn pace(&self, bytes: usize, per_second: u64) -> Duration {
+    pub(crate) fn pause_after_page(&self, bytes: usize, per_second: u64) -> Duration {
         if self.is_requested() {
             return Duration::ZERO;
         }
@@ -188,7 +188,7 @@ impl Scrub {
 
     /// Records that the scan has read all records. The pass ends once the damaged ones have been
     /// reread.
-    pub(crate) fn round(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn on_scan_complete(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
             pass.read = true;
         } else if self.fulfilled < self.wished {
@@ -197,12 +197,12 @@ impl Scrub {
             return;
         }
         self.from = cx.now.mono + cx.limits.audit_pause;
-        self.close(cx);
+        self.end_pass_if_done(cx);
     }
 
     /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
     /// progress.
-    pub(crate) fn step(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+    pub(crate) fn reread_damaged(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.due.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
@@ -222,10 +222,10 @@ impl Scrub {
         if matches!(done, Done::Refused(Refusal::Limit(_))) {
             self.due.push_back(record_key.clone());
         }
-        self.close(cx);
+        self.end_pass_if_done(cx);
     }
 
-    fn close(&mut self, cx: &mut Cx<'_>) {
+    fn end_pass_if_done(&mut self, cx: &mut Cx<'_>) {
         if !self.is_idle() {
             return;
         }
@@ -242,7 +242,7 @@ impl Scrub {
         let has_missed = pass.has_missed;
         self.last = Some((pass, cx.now.mono));
         if has_missed {
-            self.expedite();
+            self.expedite_next_pass();
         }
         if self.fulfilled < self.wished {
             self.from = cx.now.mono;
@@ -250,7 +250,7 @@ impl Scrub {
     }
 
     /// When the last complete scan of all records ended.
-    pub(crate) fn ended(&self) -> Option<Instant> {
+    pub(crate) fn last_pass_ended_at(&self) -> Option<Instant> {
         self.last.as_ref().map(|(_, at)| *at)
     }
 
@@ -290,7 +290,7 @@ mod tests {
     fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
         let mut scrub = Scrub::new(Instant::START);
         scrub.request_pass(Instant::START);
-        scrub.round(&mut shared(3).cx());
+        scrub.on_scan_complete(&mut shared(3).cx());
         assert!(scrub.is_due(Instant::START));
     }
 
@@ -299,13 +299,13 @@ mod tests {
         for (during, after) in [(false, false), (true, false), (false, true)] {
             let mut shared = shared(3);
             let mut scrub = Scrub::new(Instant::START);
-            scrub.begin();
+            scrub.ensure_pass_started();
             if during {
-                scrub.expedite();
+                scrub.expedite_next_pass();
             }
-            scrub.round(&mut shared.cx());
+            scrub.on_scan_complete(&mut shared.cx());
             if after {
-                scrub.expedite();
+                scrub.expedite_next_pass();
             }
             let soon = shared.cluster.now.mono + EXPIRY_PAUSE;
             assert_eq!(scrub.is_due(soon), during || after);
@@ -316,14 +316,14 @@ mod tests {
     fn a_pass_warns_once_of_a_large_collection() {
         let mut shared = shared(3);
         let mut scrub = Scrub::new(Instant::START);
-        scrub.begin();
+        scrub.ensure_pass_started();
         for (name, items, warnings) in [
             ("a", MANY_ITEMS - 1, 0),
             ("b", 1, 0),
             ("c", MANY_ITEMS + 1, 1),
         ] {
             let key = record_key(&shared.cluster, name);
-            (0..items).for_each(|_| scrub.count(&mut shared.cx(), &key));
+            (0..items).for_each(|_| scrub.count_collection_item(&mut shared.cx(), &key));
             let outputs = std::iter::from_fn(|| shared.out.poll_output());
             assert_eq!(
                 outputs
@@ -340,10 +340,10 @@ mod tests {
             let mut shared = shared(3);
             let damaged = is_damaged.then(|| record_key(&shared.cluster, "cart"));
             let mut scrub = Scrub::new(Instant::START);
-            scrub.begin();
-            scrub.page(1, 100, damaged.into_iter().collect());
-            scrub.round(&mut shared.cx());
-            assert_eq!(scrub.ended().is_none(), is_damaged);
+            scrub.ensure_pass_started();
+            scrub.record_page(1, 100, damaged.into_iter().collect());
+            scrub.on_scan_complete(&mut shared.cx());
+            assert_eq!(scrub.last_pass_ended_at().is_none(), is_damaged);
         }
     }
 }

@@ -58,7 +58,11 @@ impl PageMerger {
     }
 
     /// Begins a page. The previous one must not be pending.
-    pub(super) fn begin(&mut self, cx: &mut Cx<'_>, records: Vec<TransferredRecord>) -> Merged {
+    pub(super) fn begin_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        records: Vec<TransferredRecord>,
+    ) -> Merged {
         if records.len() > MERGES_MAX {
             cx.out.event(Event::Reached(Mark::PageMergedInParts));
         }
@@ -68,7 +72,7 @@ impl PageMerger {
     }
 
     /// Handles the end of one record's merge.
-    pub(super) fn job_done(&mut self, cx: &mut Cx<'_>, done: &Done) -> Merged {
+    pub(super) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &Done) -> Merged {
         // Only these refusals are temporary. A record that can never be merged is left out.
         self.is_refused |= matches!(
             done,
@@ -82,7 +86,7 @@ impl PageMerger {
         while self.in_flight < self.window
             && let Some(item) = self.waiting.pop_front()
         {
-            self.submit(cx, item);
+            self.submit_merge(cx, item);
         }
         if self.in_flight > 0 {
             return Merged::Pending;
@@ -94,12 +98,12 @@ impl PageMerger {
         Merged::Complete
     }
 
-    fn submit(&mut self, cx: &mut Cx<'_>, item: TransferredRecord) {
+    fn submit_merge(&mut self, cx: &mut Cx<'_>, item: TransferredRecord) {
         let cluster = cx.cluster;
         let token = Token::new(item.key.token);
         let is_needed = |placement| {
             self.reason
-                .needs(&cluster.config, cluster.me, token, placement)
+                .needs_token(&cluster.config, cluster.me, token, placement)
         };
         let placement = cluster.catalogue.placement(item.key.bucket);
         if !placement.is_none_or(is_needed) || cluster.catalogue.is_dropped(item.key.bucket) {

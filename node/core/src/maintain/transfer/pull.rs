@@ -135,16 +135,16 @@ impl PullOp {
             asked_at: now,
             next_timeout: now,
         };
-        op.compare(cx);
+        op.scan_own_page(cx);
         op
     }
 
     /// Reads this node's records in the range of the next page. The source can then leave out those
     /// that are identical.
-    fn compare(&mut self, cx: &mut Cx<'_>) {
+    fn scan_own_page(&mut self, cx: &mut Cx<'_>) {
         if cx.replica.is_removing(self.range.first..=self.range.last) {
             // The cleanup of an earlier ring change may delete a record after the scan has seen it.
-            return self.ask(cx, BTreeSet::new());
+            return self.request_page(cx, BTreeSet::new());
         }
         let StoreRange { start, end } = self.remaining.clone();
         scan_page(
@@ -159,7 +159,7 @@ impl PullOp {
     }
 
     /// Asks for the next page, without the records that have these hashes.
-    fn ask(&mut self, cx: &mut Cx<'_>, held: BTreeSet<u64>) {
+    fn request_page(&mut self, cx: &mut Cx<'_>, held: BTreeSet<u64>) {
         self.is_empty = held.is_empty();
         let request = ReadRange::new(
             RangeKind::Transfer { held },
@@ -180,7 +180,7 @@ impl PullOp {
     fn on_merged(&mut self, cx: &mut Cx<'_>, merged: Merged) -> Flow {
         match (merged, &self.step) {
             (Merged::Complete, PullStep::Merging(stop)) => {
-                return self.page_stored(cx, stop.clone());
+                return self.on_page_stored(cx, stop.clone());
             }
             (Merged::Refused, _) => self.pause(cx, RETRY_DELAY),
             (Merged::Pending | Merged::Complete, _) => {}
@@ -189,20 +189,21 @@ impl PullOp {
     }
 
     /// Moves past a page that ends at `stop`, and pauses as long as the governors require.
-    fn page_stored(&mut self, cx: &mut Cx<'_>, stop: Option<Bytes>) -> Flow {
+    fn on_page_stored(&mut self, cx: &mut Cx<'_>, stop: Option<Bytes>) -> Flow {
         let round_trip = cx.cluster.gossip.round_trip(self.range.source);
         let took = cx.now.mono.since(self.asked_at).saturating_sub(round_trip);
         let pause = if self.is_empty {
             Duration::ZERO
         } else {
-            let share = self.source_share.min(cx.governor.share()) / u32::from(latency_factor(cx));
-            let pause = cx
-                .governor
-                .pause_with(Work::Transfer, took.min(PAGE_TIME_MAX), share);
+            let share = self.source_share.min(cx.governor.background_share())
+                / u32::from(latency_factor(cx));
+            let pause =
+                cx.governor
+                    .pause_after_peer_step(Work::Transfer, took.min(PAGE_TIME_MAX), share);
             pause.saturating_sub(round_trip)
         };
         if let Some(stop) = stop {
-            self.remaining.pass(&stop, ScanOrder::Ascending);
+            self.remaining.advance_past(&stop, ScanOrder::Ascending);
             self.pause(cx, pause);
             return self.wait();
         }
@@ -216,7 +217,7 @@ impl PullOp {
 
     /// Ends the transfer, once this node has stored the source's GC epochs.
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.is_behind(cx) {
+        if self.lags_source_gc_epochs(cx) {
             for (&slot, &gc_epoch) in &self.gc_epochs {
                 let body = GcMessage::Behind { slot, gc_epoch };
                 cx.out.send(
@@ -233,7 +234,7 @@ impl PullOp {
         Flow::Over
     }
 
-    fn is_behind(&self, cx: &Cx<'_>) -> bool {
+    fn lags_source_gc_epochs(&self, cx: &Cx<'_>) -> bool {
         let mut theirs = self.gc_epochs.iter();
         theirs.any(|(slot, gc_epoch)| cx.replica.gc_epochs.of(*slot) < *gc_epoch)
     }
@@ -243,7 +244,7 @@ impl PullOp {
         self.next_timeout = cx.now.mono + pause;
     }
 
-    fn take_page(&mut self, cx: &mut Cx<'_>, page: RangePage) -> Flow {
+    fn on_page(&mut self, cx: &mut Cx<'_>, page: RangePage) -> Flow {
         let items = page.transferred();
         let Some(PageAnnex::Transfer { gc_epochs, share }) = page.annex else {
             return self.wait();
@@ -257,11 +258,11 @@ impl PullOp {
         let bytes = items.iter().map(|item| item.record.len() as u64).sum();
         self.gc_epochs.extend(gc_epochs);
         cx.out.emit(InternalEvent::Received(bytes));
-        let merged = self.merger.begin(cx, items);
+        let merged = self.merger.begin_page(cx, items);
         self.on_merged(cx, merged)
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.next_timeout <= cx.now.mono {
             match self.step {
                 PullStep::Ending | PullStep::Adopting => return self.end(cx),
@@ -269,7 +270,7 @@ impl PullOp {
                     self.source.resend(cx);
                     self.await_page(cx);
                 }
-                PullStep::Comparing | PullStep::Paused => self.compare(cx),
+                PullStep::Comparing | PullStep::Paused => self.scan_own_page(cx),
                 PullStep::Merging(_) => {}
             }
         }
@@ -281,7 +282,7 @@ impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => match self.source.accept(cx, reply) {
-                Some((_, Ok(page))) => self.take_page(cx, page),
+                Some((_, Ok(page))) => self.on_page(cx, page),
                 Some((source, Err(_))) => {
                     self.source.record(source, ());
                     self.pause(cx, RETRY_DELAY);
@@ -293,16 +294,20 @@ impl Operation for PullOp {
                 // After a failed scan, the source leaves nothing out.
                 let own = own.unwrap_or_default();
                 let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
-                let held = own.iter().map(|(key, record)| hasher.stored(key, record));
-                self.ask(cx, held.collect());
+                let held = own
+                    .iter()
+                    .map(|(key, record)| hasher.hash_stored_bytes(key, record));
+                self.request_page(cx, held.collect());
                 self.wait()
             }
             Input::Notice(Notice::Local(done)) => {
-                let merged = self.merger.job_done(cx, &done);
+                let merged = self.merger.on_job_done(cx, &done);
                 self.on_merged(cx, merged)
             }
-            Input::Timeout => self.timeout(cx),
-            Input::Refresh if self.step == PullStep::Adopting && !self.is_behind(cx) => {
+            Input::Timeout => self.on_timeout(cx),
+            Input::Refresh
+                if self.step == PullStep::Adopting && !self.lags_source_gc_epochs(cx) =>
+            {
                 self.end(cx)
             }
             // The queue cancels a transfer when the cluster configuration changes.
@@ -330,7 +335,7 @@ pub(crate) fn scan_page(
     start: Bytes,
     end: Bytes,
 ) -> Ticket {
-    let ticket = cx.out.ticket();
+    let ticket = cx.out.new_ticket();
     let command = Command::Scan {
         ticket,
         table,

@@ -81,38 +81,43 @@ impl TransferQueue {
     }
 
     /// Replaces the plan for `reason`. Starts nothing.
-    pub(crate) fn replace(
+    pub(crate) fn replace_plan(
         &mut self,
         operations: &mut Operations,
         reason: Reason,
         transfers: Vec<Transfer>,
     ) {
-        self.remove(operations, reason);
+        self.cancel_plan(operations, reason);
         self.plans.insert(reason, Plan::new(transfers));
     }
 
     /// Forgets the plan for `reason`, and cancels its transfers. Merged records stay.
-    pub(crate) fn remove(&mut self, operations: &mut Operations, reason: Reason) {
+    pub(crate) fn cancel_plan(&mut self, operations: &mut Operations, reason: Reason) {
         self.plans.remove(&reason);
         for (handle, _) in self
             .running
             .extract_if(.., |_, running| running.reason == reason)
         {
-            operations.settle(handle, Flow::Over);
+            operations.reschedule_or_remove(handle, Flow::Over);
         }
     }
 
     /// Cancels the running transfers, which are valid under one cluster configuration only. They stay in
     /// their plans.
-    pub(crate) fn begin_epoch(&mut self, operations: &mut Operations) {
+    pub(crate) fn reset_for_new_epoch(&mut self, operations: &mut Operations) {
         self.epoch_bytes = 0;
         while let Some((handle, _)) = self.running.pop_first() {
-            operations.settle(handle, Flow::Over);
+            operations.reschedule_or_remove(handle, Flow::Over);
         }
     }
 
     /// Starts as many transfers of the plan for `reason` as may run now.
-    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, reason: Reason) {
+    pub(crate) fn start_transfers(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        reason: Reason,
+    ) {
         let Some(plan) = self
             .plans
             .get(&reason)
@@ -135,7 +140,7 @@ impl TransferQueue {
                 continue;
             }
             let handle = cx.out.new_handle();
-            operations.run(handle, PullOp::start(cx, handle, reason, transfer));
+            operations.register(handle, PullOp::start(cx, handle, reason, transfer));
             self.running.insert(
                 handle,
                 Running {
@@ -149,13 +154,17 @@ impl TransferQueue {
     }
 
     /// Counts the bytes of a page that a transfer has received.
-    pub(crate) const fn page_received(&mut self, bytes: u64) {
+    pub(crate) const fn count_received_bytes(&mut self, bytes: u64) {
         self.epoch_bytes += bytes;
         self.total_bytes += bytes;
     }
 
     /// Marks a transfer as complete. Returns the reason of its plan if it was the last one.
-    pub(crate) fn complete(&mut self, cx: &mut Cx<'_>, handle: OpHandle) -> Option<Reason> {
+    pub(crate) fn complete_transfer(
+        &mut self,
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+    ) -> Option<Reason> {
         let Running { reason, number, .. } = self.running.remove(&handle)?;
         let plan = self.plans.get_mut(&reason)?;
         plan.unfinished.remove(&number);
@@ -185,7 +194,7 @@ impl TransferQueue {
     }
 
     /// Returns the sources from which the plan for `reason` still has to pull.
-    pub(crate) fn sources(&self, reason: Reason) -> BTreeSet<NodeId> {
+    pub(crate) fn remaining_sources(&self, reason: Reason) -> BTreeSet<NodeId> {
         let plan = self.plans.get(&reason).into_iter();
         plan.flat_map(|plan| plan.unfinished.values())
             .map(|transfer| transfer.source)

@@ -38,11 +38,11 @@ impl Admission {
         local: Option<&VersionSet>,
         write: &VersionWrite,
     ) -> Result<(), Refusal> {
-        self.check_with(local, write, |_| Ok(()))
+        self.check_with_growth(local, write, |_| Ok(()))
     }
 
     /// Like [`check`](Self::check), for a mode that also limits how a key grows.
-    pub(super) fn check_with(
+    pub(super) fn check_with_growth(
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,

@@ -85,7 +85,7 @@ impl Clock {
 
     /// True if a mode has computed this clock from its own state. That state can change without the clock, so
     /// a greater clock does not prove a newer state.
-    pub(crate) fn is_computed(&self) -> bool {
+    pub(crate) fn has_synthetic_actor(&self) -> bool {
         self.iter().any(|(actor, _)| actor.is_synthetic())
     }
 
@@ -144,7 +144,7 @@ impl Clock {
 
     /// Returns the actors that will create no more dots, because this clock has a newer actor (a higher
     /// epoch) of the same node.
-    pub(crate) fn closed(&self) -> impl Iterator<Item = Actor> + '_ {
+    pub(crate) fn retired_actors(&self) -> impl Iterator<Item = Actor> + '_ {
         let pairs = self.entries.windows(2);
         pairs.filter_map(|pair| (pair[0].0.uuid == pair[1].0.uuid).then_some(pair[0].0))
     }

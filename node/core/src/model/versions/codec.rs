@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for Clock {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut reader = Reader::new(Deserialize::deserialize(deserializer)?);
         let clock = reader.clock();
-        let clock = clock.and_then(|clock| reader.end().map(|()| clock));
+        let clock = clock.and_then(|clock| reader.expect_end().map(|()| clock));
         clock.map_err(|Malformed| D::Error::custom("a malformed clock"))
     }
 }
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Succeeds if the whole input was read.
-    pub(crate) const fn end(&self) -> Result<(), Malformed> {
+    pub(crate) const fn expect_end(&self) -> Result<(), Malformed> {
         if self.rest.is_empty() {
             Ok(())
         } else {

@@ -167,7 +167,7 @@ impl ContextKey {
             Ok(other) => return Err(BadContext::UnknownFormat(other)),
             Err(Malformed) => return Err(BadContext::NotOurs),
         }
-        if !same(&self.mac(cluster, key, body), mac) {
+        if !constant_time_eq(&self.mac(cluster, key, body), mac) {
             // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
             // key only selects the more helpful error.
             let hash = reader.array().map(u32::from_le_bytes);
@@ -182,7 +182,7 @@ impl ContextKey {
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(&cluster.to_le_bytes());
-        key.bind(|part| {
+        key.feed_to_hasher(|part| {
             hasher.update(part);
         });
         hasher.update(body);
@@ -219,7 +219,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
         8 => (Some(Stamp::new(u64::from_le_bytes(reader.array()?))), None),
         _ => (None, Some(Box::new(read_counter(&mut reader, &clock)?))),
     };
-    reader.end()?;
+    reader.expect_end()?;
     Ok(Context {
         clock,
         seen,
@@ -250,7 +250,7 @@ fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malforme
 }
 
 /// Compares in constant time, so that the duration does not reveal the first difference.
-fn same(a: &[u8; MAC_BYTES], b: &[u8; MAC_BYTES]) -> bool {
+fn constant_time_eq(a: &[u8; MAC_BYTES], b: &[u8; MAC_BYTES]) -> bool {
     let different = a.iter().zip(b).fold(0, |bits, (a, b)| bits | (a ^ b));
     std::hint::black_box(different) == 0
 }

@@ -92,13 +92,13 @@ impl OpHash {
     }
 
     /// True if this is a later operation of the writer of `earlier`.
-    pub(super) const fn follows(self, earlier: Self) -> bool {
+    pub(super) const fn is_later_of_same_writer(self, earlier: Self) -> bool {
         self.position >> u16::BITS == earlier.position >> u16::BITS
             && earlier.position < self.position
     }
 
     /// True for one of `count` ids, on average.
-    pub(super) const fn is_one_in(self, count: usize) -> bool {
+    pub(super) const fn is_sampled_one_in(self, count: usize) -> bool {
         (self.check as usize).is_multiple_of(count)
     }
 }

@@ -123,13 +123,13 @@ impl Minter {
     ) -> Result<(Actor, Option<Rule>), LeaseExhausted> {
         let rule = rules::coordinating(self.uuid, self.boot_epoch, clock, &Clock::new());
         let dot = match clock.filter(|_| rule.is_none()) {
-            Some(clock) => next(clock, self.uuid),
-            None => self.fresh()?,
+            Some(clock) => next_dot(clock, self.uuid),
+            None => self.mint_with_new_actor()?,
         };
         Ok((dot.actor, rule))
     }
 
-    fn fresh(&mut self) -> Result<Dot, LeaseExhausted> {
+    fn mint_with_new_actor(&mut self) -> Result<Dot, LeaseExhausted> {
         let epoch = self.take()?;
         let actor = Actor {
             uuid: self.uuid,
@@ -235,14 +235,14 @@ pub fn coordinate_under(
     if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
         return Coordinated::TooOld;
     }
-    let fresh = match rule.map(|_| minter.fresh()).transpose() {
+    let fresh = match rule.map(|_| minter.mint_with_new_actor()).transpose() {
         Ok(fresh) => fresh,
         Err(LeaseExhausted) => return Coordinated::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let stamp = write.stamp_over(&version_set);
-    version_set.discard(&write.context, write.written_at_ms, write.now_ms);
-    let dot = fresh.unwrap_or_else(|| next(version_set.clock(), minter.uuid));
+    version_set.discard_seen_versions(&write.context, write.written_at_ms, write.now_ms);
+    let dot = fresh.unwrap_or_else(|| next_dot(version_set.clock(), minter.uuid));
     let sibling = Sibling {
         value: write.value,
         content_type: write.content_type,
@@ -266,7 +266,7 @@ pub fn coordinate_under(
 
 /// Returns the next dot of the node's current actor. The clock must cover all dots that this actor has
 /// minted.
-fn next(clock: &Clock, uuid: NodeUuid) -> Dot {
+fn next_dot(clock: &Clock, uuid: NodeUuid) -> Dot {
     let (epoch, n) = clock.highest(uuid);
     let actor = Actor { uuid, epoch };
     Dot { actor, n: n + 1 }
@@ -353,7 +353,7 @@ pub fn receive_under(
     if rule.is_some() {
         // Take the new actor now: add its first dot to the clock, without a version. This node's next write
         // to the key continues under that actor.
-        version_set.cover(minter.fresh()?);
+        version_set.add_actor_to_clock(minter.mint_with_new_actor()?);
         changed = true;
     }
     Ok(Received {

@@ -26,7 +26,7 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, refuse,
+    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
@@ -70,7 +70,7 @@ impl VersionSet {
     }
 
     /// Of two states of a key, returns one that has the bucket's mode. An empty state has the default mode.
-    pub(super) fn either<'a>(&'a self, other: &'a Self) -> &'a Self {
+    pub(super) fn whichever_has_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
         if self.mode == ModeState::default() {
             other
         } else {
@@ -79,12 +79,12 @@ impl VersionSet {
     }
 
     /// Finishes a state that was just decoded. Returns `None` if it violates an invariant of its mode.
-    pub(super) fn decoded(self) -> Option<Self> {
+    pub(super) fn finish_decoding(self) -> Option<Self> {
         match self.mode {
             ModeState::Siblings => Some(self),
             ModeState::Lww { .. } => (self.siblings.len() == 1).then_some(self),
-            ModeState::Counter(_) => self.decoded_counter(),
-            ModeState::Strong { .. } => self.has_strong_shape().then_some(self),
+            ModeState::Counter(_) => self.finish_counter_decoding(),
+            ModeState::Strong { .. } => self.is_valid_strong_state().then_some(self),
         }
     }
 
@@ -104,7 +104,7 @@ impl VersionSet {
     ///
     /// If one dot names two different versions. Then nothing has changed.
     pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        match self.either(other).mode {
+        match self.whichever_has_mode(other).mode {
             ModeState::Siblings => self.sync_siblings(other),
             ModeState::Lww { .. } => self.sync_lww(other),
             ModeState::Counter(_) => Ok(self.sync_counter(other)),
@@ -126,7 +126,7 @@ impl VersionSet {
         match &mut self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => self.complete_values(base, local),
             ModeState::Counter(_) => false,
-            ModeState::Strong { state, .. } => state.complete(base, local),
+            ModeState::Strong { state, .. } => state.rebuild_from_delta(base, local),
         }
     }
 
@@ -141,7 +141,7 @@ impl VersionSet {
     }
 
     /// Adds the first dot of an actor to the clock without adding a version.
-    pub(super) fn cover(&mut self, dot: Dot) {
+    pub(super) fn add_actor_to_clock(&mut self, dot: Dot) {
         match self.mode {
             ModeState::Siblings | ModeState::Lww { .. } | ModeState::Strong { .. } => {}
             ModeState::Counter(_) => self.open_shard(dot.actor),
@@ -158,7 +158,7 @@ impl VersionSet {
         match self.rules().compaction() {
             Compaction::PruneClock => self
                 .clock
-                .closed()
+                .retired_actors()
                 .filter(|actor| !is_live(actor))
                 .collect(),
             Compaction::Fold(_) => Vec::new(),

@@ -60,14 +60,14 @@ impl Sibling {
     }
 
     /// Returns true if the version is an expired value whose bytes were removed.
-    pub(super) const fn is_expired_form(&self) -> bool {
+    pub(super) const fn is_expiry_tombstone(&self) -> bool {
         self.value.is_none() && self.expires_at_ms.is_some()
     }
 
     /// True if both are the same version, even if one of them was renewed, or has expired and lost its value.
     fn is_same_version(&self, other: &Self) -> bool {
         let is_renewed = self.renewed_at_ms > 0 || other.renewed_at_ms > 0;
-        let is_expired = self.is_expired_form() || other.is_expired_form();
+        let is_expired = self.is_expiry_tombstone() || other.is_expiry_tombstone();
         self.op == other.op
             && self.request_hash == other.request_hash
             && self.written_at_ms == other.written_at_ms
@@ -159,7 +159,9 @@ impl VersionSet {
             recent,
             mode,
         };
-        (sorted && covered).then_some(version_set)?.decoded()
+        (sorted && covered)
+            .then_some(version_set)?
+            .finish_decoding()
     }
 
     /// Returns how this record resolves concurrent writes, with the state that only this mode has.
@@ -333,7 +335,7 @@ impl VersionSet {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
-        self.either(other).rules().includes(self, other)
+        self.whichever_has_mode(other).rules().includes(self, other)
     }
 
     /// True if this state [includes](Self::includes) `other`, and has replaced none of its versions.
@@ -364,13 +366,13 @@ impl VersionSet {
     }
 
     /// Merges clocks and operation ids, after `sync_versions` has decided which versions stay. A merge ends
-    /// with [`sync_forgotten`](Self::sync_forgotten).
+    /// with [`sync_forgotten_ops`](Self::sync_forgotten_ops).
     pub(super) fn sync_causal(
         &mut self,
         other: &Self,
         sync_versions: impl FnOnce(&mut Self, &Self, &mut Superseded) -> bool,
     ) -> Result<bool, EqualDotsDiffer> {
-        if let Some(dot) = self.conflict(other) {
+        if let Some(dot) = self.find_conflicting_dot(other) {
             return Err(EqualDotsDiffer { dot });
         }
         // Merge versions before clocks and ids: whether a version stays depends on each side's unmerged
@@ -390,7 +392,7 @@ impl VersionSet {
     }
 
     /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
-    pub(super) fn sync_forgotten(&mut self, other: &Self) -> bool {
+    pub(super) fn sync_forgotten_ops(&mut self, other: &Self) -> bool {
         self.recent.forget_oldest(self.last_write_ms());
         let changed = other.forgotten_ms() > self.forgotten_ms();
         self.recent.forgotten_ms = self.forgotten_ms().max(other.forgotten_ms());
@@ -455,7 +457,7 @@ impl VersionSet {
     }
 
     /// Returns the first dot that names different versions in the two version sets.
-    fn conflict(&self, other: &Self) -> Option<Dot> {
+    fn find_conflicting_dot(&self, other: &Self) -> Option<Dot> {
         let mut theirs = other.siblings.iter().peekable();
         for (dot, ours) in &self.siblings {
             while theirs.next_if(|(their, _)| their < dot).is_some() {}
@@ -471,16 +473,16 @@ impl VersionSet {
     /// Discards every version that the writer has seen, and remembers the ids of their operations to
     /// recognise retries. A reused id that still has another live version is not remembered that way.
     /// `issued_ms` is the time of the write.
-    pub(super) fn discard(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
+    pub(super) fn discard_seen_versions(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent.forget_expired(now_ms);
-        let at_ms = self.recent.date_for(issued_ms, now_ms);
+        let at_ms = self.recent.replacement_time_ms(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.clock.covers(*dot) || context.seen.contains(&sibling.op)
         };
         let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
         for (_, gone) in replaced {
             if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent.remember(superseded(&gone, at_ms));
+                self.recent.remember(superseded_op(&gone, at_ms));
             }
         }
         for op in &context.seen {
@@ -505,7 +507,7 @@ impl VersionSet {
 }
 
 /// Returns the entry that remembers a discarded version's operation, so that a retry is recognised.
-pub(super) fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
+pub(super) fn superseded_op(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),
         request_hash: short_hash(sibling.request_hash),

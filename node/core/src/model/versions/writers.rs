@@ -25,8 +25,8 @@ pub(crate) struct DatedOp {
 
 impl DatedOp {
     /// True if a key that remembers this operation may have dropped `earlier` for it.
-    pub(super) const fn stands_for(self, earlier: Self) -> bool {
-        self.op.follows(earlier.op) && earlier.at_ms <= self.at_ms
+    pub(super) const fn subsumes(self, earlier: Self) -> bool {
+        self.op.is_later_of_same_writer(earlier.op) && earlier.at_ms <= self.at_ms
     }
 }
 
@@ -45,7 +45,11 @@ pub(super) enum Retention {
 ///
 /// `listed_since_ms` is the oldest date in the list. Ages count from there, so all replicas decide alike,
 /// and no single date can empty the table. At most `room` operations are kept.
-pub(super) fn retention(unlisted: &[DatedOp], listed_since_ms: u64, room: usize) -> Vec<Retention> {
+pub(super) fn decide_retention(
+    unlisted: &[DatedOp],
+    listed_since_ms: u64,
+    room: usize,
+) -> Vec<Retention> {
     let mut decisions = vec![Retention::Forgotten; unlisted.len()];
     let mut order: Vec<usize> = (0..unlisted.len()).collect();
     order.sort_by_key(|at| unlisted[*at].op);
@@ -53,7 +57,7 @@ pub(super) fn retention(unlisted: &[DatedOp], listed_since_ms: u64, room: usize)
     let mut young = Vec::new();
     for at in order.into_iter().rev() {
         let known = unlisted[at];
-        if last.is_some_and(|last| last.stands_for(known)) {
+        if last.is_some_and(|last| last.subsumes(known)) {
             decisions[at] = Retention::Replaced;
             continue;
         }
@@ -73,14 +77,14 @@ pub(super) fn retention(unlisted: &[DatedOp], listed_since_ms: u64, room: usize)
 }
 
 /// Returns the writer table that remains of `unlisted`, in its order, and raises `horizon_ms`.
-pub(super) fn table_of<T>(
+pub(super) fn build_writer_table<T>(
     unlisted: Vec<T>,
     dated: impl Fn(&T) -> DatedOp,
     listed_since_ms: u64,
     horizon_ms: &mut u64,
 ) -> Vec<T> {
     let ops: Vec<_> = unlisted.iter().map(&dated).collect();
-    let decisions = retention(&ops, listed_since_ms, WRITERS_MAX);
+    let decisions = decide_retention(&ops, listed_since_ms, WRITERS_MAX);
     let mut table = Vec::new();
     for (known, decision) in unlisted.into_iter().zip(decisions) {
         match decision {
@@ -108,7 +112,7 @@ mod tests {
     fn the_last_write_of_each_writer_stays_for_thirty_seconds() {
         use Retention::{Forgotten, Kept, Replaced};
         let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
-        let after = |ms, room| retention(&unlisted, WRITER_KEPT_MS + ms, room);
+        let after = |ms, room| decide_retention(&unlisted, WRITER_KEPT_MS + ms, room);
         assert_eq!(after(11, 2), [Replaced, Kept, Kept]);
         assert_eq!(after(12, 2), [Replaced, Forgotten, Kept]);
         assert_eq!(after(11, 1), [Replaced, Forgotten, Kept]);
@@ -123,11 +127,11 @@ mod tests {
             let mut horizon_ms = 0;
             for (writer, number, at_ms, listed_since_ms) in steps.iter().copied() {
                 table.push(dated(writer, number, at_ms));
-                table = table_of(table, |known| *known, listed_since_ms, &mut horizon_ms);
+                table = build_writer_table(table, |known| *known, listed_since_ms, &mut horizon_ms);
             }
             for (writer, number, at_ms, _) in steps {
                 let retry = dated(writer, number, at_ms);
-                let shows = |known: &DatedOp| known.op == retry.op || known.stands_for(retry);
+                let shows = |known: &DatedOp| known.op == retry.op || known.subsumes(retry);
                 prop_assert!(at_ms <= horizon_ms || table.iter().any(shows));
             }
         }

@@ -16,30 +16,30 @@ use crate::{
 
 impl Cx<'_> {
     /// Answers a peer's heartbeat with this node's wall clock.
-    pub(crate) fn tell_clock(&mut self, to: NodeId, id: RpcId) {
+    pub(crate) fn send_wall_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let answer = self.cluster.heartbeats.answer(id, wall_ms);
         self.out.send(to, Class::Gossip, answer);
     }
 
     /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.
-    pub(crate) fn observe_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+    pub(crate) fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         if !self.cluster.heartbeats.is_fresh(id, self.now.mono) {
             return;
         }
-        self.clock.heard(from, wall_ms, self.now);
+        self.clock.record_peer_clock(from, wall_ms, self.now);
         // Also keep the clocks of known nodes outside the ring: they help a small cluster outvote a
         // wrong clock.
         let cluster = self.cluster;
-        self.clock.retain(|peer| cluster.knows(peer));
-        self.correct_stamps();
+        self.clock.retain(|peer| cluster.is_known_node(peer));
+        self.rewind_clock_if_ahead();
     }
 
     /// Tells the hybrid clock the ring's current members, whose wall clocks it compares.
-    pub(crate) fn expect_clocks(&mut self) {
+    pub(crate) fn update_clock_members(&mut self) {
         let members = self.cluster.ring.members().iter().map(|member| member.id);
         let others = members.filter(|node| *node != self.cluster.me);
-        self.clock.expect(others.clone().collect());
+        self.clock.set_ring_members(others.clone().collect());
         let is_alone_enough = self.cluster.is_majority_of_site(|_| true);
         let in_site =
             others.filter(|node| is_alone_enough && !self.cluster.is_in_remote_site(*node));
@@ -53,29 +53,32 @@ impl Cx<'_> {
 
     /// Moves the hybrid clock back if it issued future timestamps while most of the cluster's clocks
     /// were ahead.
-    fn correct_stamps(&mut self) {
-        if let Some(ahead_ms) = self.clock.correct(self.now) {
+    fn rewind_clock_if_ahead(&mut self) {
+        if let Some(ahead_ms) = self.clock.rewind_if_ahead(self.now) {
             self.out.event(Event::ClocksCorrected { ahead_ms });
         }
     }
 
     /// Keeps the stored upper bound on last-write-wins timestamps ahead of the time. First reads the
     /// bound that an earlier process stored.
-    pub(crate) fn lease_stamps(&mut self) {
+    pub(crate) fn renew_stamp_lease(&mut self) {
         if !self.cluster.catalogue.needs_stamps() {
             return;
         }
-        self.correct_stamps();
+        self.rewind_clock_if_ahead();
         if self.clock.needs_stored_bound() {
-            let ticket = self.out.ticket();
-            self.clock.reading(ticket);
+            let ticket = self.out.new_ticket();
+            self.clock.begin_bound_read(ticket);
             self.out.push(Output::Store(Command::Read {
                 ticket,
                 table: Table::Meta,
                 key: META_BOUND_KEY.into(),
                 background: false,
             }));
-        } else if let Some(write) = self.clock.extend(self.now, self.out.next_ticket()) {
+        } else if let Some(write) = self
+            .clock
+            .extend_stamp_bound(self.now, self.out.peek_ticket())
+        {
             self.out.persist(vec![write], Continuation::Stamps);
         }
     }

@@ -44,7 +44,7 @@ fn reply(from: usize, id: RpcId, count: u64) -> Reply {
 fn only_the_first_reply_of_a_node_that_was_asked_counts() {
     let (mut shared, mut gather) = asking();
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
-        gather.collect(&mut shared.cx(), reply(from, gather.id, count));
+        gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
     assert!(gather.pending().eq([node(3)]));
     assert_eq!(gather.take_answers(), [(node(2), 7)].into());
@@ -68,9 +68,9 @@ fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
     for _ in 0..1_000 {
         gather.restart();
         gather.ask(cx, node(2), CALL);
-        gather.collect(cx, reply(2, first, 1));
-        gather.collect(cx, reply(2, secondary, 2));
-        gather.collect(cx, reply(2, gather.id, 3));
+        gather.record_reply(cx, reply(2, first, 1));
+        gather.record_reply(cx, reply(2, secondary, 2));
+        gather.record_reply(cx, reply(2, gather.id, 3));
         assert_eq!(gather.answer(node(2)), Some(&3));
         assert_eq!(OpHandle::of(gather.id), OPERATION);
     }
@@ -79,7 +79,7 @@ fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
 #[test]
 fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
     let (mut shared, mut gather) = asking();
-    gather.collect(&mut shared.cx(), reply(2, gather.id, 0));
+    gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
         gather
             .accept(&mut shared.cx(), reply(3, gather.id, 0))
@@ -101,7 +101,7 @@ fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
     for from in 2..=4 {
         let mut refusal = reply(from, gather.id, 0);
         refusal.body = ReplyBody::Stale;
-        gather.collect(&mut shared.cx(), refusal);
+        gather.record_reply(&mut shared.cx(), refusal);
     }
     assert_eq!(recipients(&mut shared), [node(3)]);
     assert!(!gather.is_complete());

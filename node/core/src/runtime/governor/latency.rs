@@ -48,7 +48,7 @@ impl Counts {
     };
 
     fn add(&mut self, us: u64) {
-        self.buckets[bucket(us)] += 1;
+        self.buckets[histogram_bucket(us)] += 1;
         self.all += 1;
     }
 
@@ -66,15 +66,15 @@ impl Counts {
         for (at, count) in self.buckets.iter().enumerate().rev() {
             above += count;
             if beyond < above {
-                return u64::midpoint(begin_us(at), begin_us(at + 1));
+                return u64::midpoint(bucket_start_us(at), bucket_start_us(at + 1));
             }
         }
         0
     }
 
     /// The number of requests that took this long or longer.
-    fn from(&self, us: u64) -> u32 {
-        let first = (0..BUCKETS).find(|at| us <= begin_us(*at));
+    fn count_at_least(&self, us: u64) -> u32 {
+        let first = (0..BUCKETS).find(|at| us <= bucket_start_us(*at));
         first.map_or(0, |first| self.buckets[first..].iter().sum())
     }
 }
@@ -118,9 +118,12 @@ impl RequestLatency {
     /// Ends a measurement window, and returns true if it had requests. `paused` is true if all
     /// background jobs paused during it; only then is the usual latency updated. `travel` is the
     /// longest time that a request may spend on the network.
-    pub(super) fn close(&mut self, paused: bool, travel: Duration) -> bool {
+    pub(super) fn close_window(&mut self, paused: bool, travel: Duration) -> bool {
         let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
-        let slow = u64::from(self.window.from(self.limit_us(travel_us)));
+        let slow = u64::from(
+            self.window
+                .count_at_least(self.slow_threshold_us(travel_us)),
+        );
         let count = u64::from(self.window.all);
         self.seen = self.seen * (MEMORY - 1) / MEMORY + count * MEMORY;
         self.slow = self.slow * (MEMORY - 1) / MEMORY + slow * MEMORY;
@@ -128,14 +131,14 @@ impl RequestLatency {
         if paused && count > 0 {
             self.paused.add_all(&self.window);
             if self.paused.all >= USUAL_REQUESTS {
-                self.learn();
+                self.update_baseline();
             }
         }
         self.window = Counts::NONE;
         count > 0
     }
 
-    fn learn(&mut self) {
+    fn update_baseline(&mut self) {
         let paused = std::mem::replace(&mut self.paused, Counts::NONE);
         self.percentiles.push_back(paused.p99_us());
         if self.percentiles.len() > USUAL_WINDOWS {
@@ -156,12 +159,12 @@ impl RequestLatency {
     }
 
     /// True if too many requests were slow, both recently and in the last measurement window.
-    pub(super) const fn is_disturbed(&self) -> bool {
+    pub(super) const fn is_still_slow(&self) -> bool {
         self.is_slow() && self.disturbed
     }
 
     /// Returns the latency above which a request counts as slow, in microseconds.
-    fn limit_us(&self, travel_us: u64) -> u64 {
+    fn slow_threshold_us(&self, travel_us: u64) -> u64 {
         let unknown = SLOW_UNKNOWN_US.saturating_add(travel_us);
         // The usual latency may stem from requests to nearby nodes only, so allow at least the
         // network time to the farthest node.
@@ -172,7 +175,7 @@ impl RequestLatency {
 }
 
 /// Returns the histogram bucket of a latency.
-fn bucket(us: u64) -> usize {
+fn histogram_bucket(us: u64) -> usize {
     let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
         return 0;
     };
@@ -182,7 +185,7 @@ fn bucket(us: u64) -> usize {
 }
 
 /// Returns the lowest latency in a histogram bucket, in microseconds.
-fn begin_us(bucket: usize) -> u64 {
+fn bucket_start_us(bucket: usize) -> u64 {
     let Some(before) = bucket.checked_sub(1) else {
         return 0;
     };
@@ -206,29 +209,32 @@ mod tests {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
             }
-            assert!(latency.close(paused, Duration::ZERO));
+            assert!(latency.close_window(paused, Duration::ZERO));
         }
     }
 
     #[test]
     fn every_request_is_in_the_bucket_that_begins_below_it() {
         for us in (0..5_000).chain([9_999, 100_000, 1_000_000, 10_000_000]) {
-            let at = bucket(us);
-            assert!(begin_us(at) <= us && us < begin_us(at + 1), "{us} in {at}");
+            let at = histogram_bucket(us);
+            assert!(
+                bucket_start_us(at) <= us && us < bucket_start_us(at + 1),
+                "{us} in {at}"
+            );
         }
-        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+        assert_eq!(histogram_bucket(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
     fn slow_is_half_as_long_again_as_usual() {
         let mut latency = RequestLatency::new();
-        assert_eq!(latency.limit_us(0), SLOW_UNKNOWN_US);
+        assert_eq!(latency.slow_threshold_us(0), SLOW_UNKNOWN_US);
         windows(&mut latency, 10, 0, true);
-        let limit = latency.limit_us(0);
+        let limit = latency.slow_threshold_us(0);
         assert!((5_300..6_700).contains(&limit), "{limit}");
         // Latencies observed while background jobs work never change the usual latency.
         windows(&mut latency, 1_000, 50, false);
-        assert_eq!(latency.limit_us(0), limit);
+        assert_eq!(latency.slow_threshold_us(0), limit);
     }
 
     #[test]
@@ -251,7 +257,7 @@ mod tests {
         let mut latency = RequestLatency::new();
         latency.observe(ms(100));
         latency.observe(ms(100));
-        latency.close(false, Duration::ZERO);
+        latency.close_window(false, Duration::ZERO);
         assert!(!latency.is_slow());
     }
 
@@ -259,14 +265,14 @@ mod tests {
     fn what_is_usual_changes_little_at_a_time() {
         let mut latency = RequestLatency::new();
         windows(&mut latency, 1_000, 0, true);
-        let before = latency.limit_us(0);
+        let before = latency.slow_threshold_us(0);
         windows(&mut latency, 2, 100, true);
-        assert_eq!(latency.limit_us(0), before);
+        assert_eq!(latency.slow_threshold_us(0), before);
         windows(&mut latency, 10, 100, true);
-        assert!(latency.is_slow() && latency.limit_us(0) < 2 * before);
+        assert!(latency.is_slow() && latency.slow_threshold_us(0) < 2 * before);
         windows(&mut latency, 300, 100, true);
         assert!(!latency.is_slow());
         windows(&mut latency, 8, 0, true);
-        assert_eq!(latency.limit_us(0), before);
+        assert_eq!(latency.slow_threshold_us(0), before);
     }
 }

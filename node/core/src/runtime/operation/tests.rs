@@ -51,13 +51,13 @@ const KEY: OpHandle = OpHandle(5);
 
 fn running() -> (Shared, Operations) {
     let mut operations = Operations::default();
-    operations.run(KEY, counter(0, Slots::None));
+    operations.register(KEY, counter(0, Slots::None));
     (shared(3), operations)
 }
 
 fn at(shared: &mut Shared, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
-    operations.timeout(&mut shared.cx());
+    operations.wake_due(&mut shared.cx());
     operations.get::<Counter>(KEY).expect("it runs").inputs
 }
 
@@ -85,7 +85,7 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
     for (number, slots) in (0..).zip([Slots::None, Slots::One(1), Slots::One(2), Slots::All]) {
         cx.spawn(OpHandle(number), counter(number, slots));
     }
-    operations.refresh(cx, 2);
+    operations.on_gc_epoch_raised(cx, 2);
     operations.cancel(cx, &[RequestId(3)].into());
     let inputs =
         [0, 1, 2, 3].map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs);
@@ -95,14 +95,14 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
 #[test]
 fn an_operation_that_is_over_is_in_no_index() {
     let (_, mut operations) = running();
-    assert_eq!(operations.of_kind::<Counter>(), [KEY].into());
-    assert_eq!(operations.forwarded(), 1);
-    operations.settle(KEY, Flow::Over);
+    assert_eq!(operations.handles_of_type::<Counter>(), [KEY].into());
+    assert_eq!(operations.forwarded_count(), 1);
+    operations.reschedule_or_remove(KEY, Flow::Over);
     assert!(!operations.contains(KEY));
     assert_eq!(operations.next_timeout(), None);
-    assert!(operations.of_kind::<Counter>().is_empty());
+    assert!(operations.handles_of_type::<Counter>().is_empty());
     assert!(operations.by_request.is_empty());
-    assert_eq!(operations.forwarded(), 0);
+    assert_eq!(operations.forwarded_count(), 0);
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn told(shared: &mut Shared) -> Vec<(u64, bool)> {
 /// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
 fn answer(shared: &mut Shared, id: RpcId, verdict: &Verdict) -> bool {
     let Shared { repairs, out, .. } = shared;
-    repairs.answered(out, node(2), id, verdict)
+    repairs.on_verdict(out, node(2), id, verdict)
 }
 
 fn pass(shared: &mut Shared, timeouts: u32) {
@@ -124,7 +124,7 @@ fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
     repair(&mut shared, &version(8), 1);
     let key = repair(&mut shared, &version(8), 2);
     let sent = repairs(&mut shared);
-    shared.repairs.stop_waiting(&key, OpHandle(1));
+    shared.repairs.remove_waiter(&key, OpHandle(1));
     assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
     assert_eq!(told(&mut shared), [(2, true)]);
 }
@@ -168,7 +168,7 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     repair(&mut shared, &version(8), 1);
     let sent = repairs(&mut shared);
     let without = settled(&shared.cluster.config, &[1, 3]);
-    shared.cluster.adopt(&Arc::new(without));
+    shared.cluster.adopt_config(&Arc::new(without));
     pass(&mut shared, 1);
     let rpc_timeout = shared.cx().rpc_timeout(node(2));
     let known = shared.repairs.resend(
@@ -192,7 +192,7 @@ fn a_record_from_before_a_collection_is_not_sent_again() {
     let mut shared = shared(3);
     let record_key = repair(&mut shared, &version(8), 1);
     let old = repairs(&mut shared);
-    shared.repairs.forget(slot_of(record_key.token));
+    shared.repairs.cancel_in_slot(slot_of(record_key.token));
     repair(&mut shared, &version(8), 2);
     let new = repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
@@ -221,7 +221,7 @@ fn every_reader_hears_of_its_repair() {
     for (from, message) in sent(&mut shared.out) {
         if let Message::Replicate { id, .. } = message {
             let Shared { repairs, out, .. } = &mut shared;
-            repairs.answered(out, from, id, &Verdict::Durable);
+            repairs.on_verdict(out, from, id, &Verdict::Durable);
         }
     }
     assert_eq!(std::iter::from_fn(|| shared.out.poll_notice()).count(), 2);

@@ -17,7 +17,7 @@ use crate::{
         gather::Gather,
         operation::{Flow, Input, Operation},
     },
-    serve::version,
+    serve::to_client_version,
     storage::{
         RecordKey,
         format::{self, Record},
@@ -88,13 +88,13 @@ impl ExplainOp {
             None => CopyState::Silent,
             Some(ReplicaState::Absent) => CopyState::Absent,
             Some(ReplicaState::Present(bytes)) => match format::decode(&self.record_key, bytes) {
-                Ok(record) => return report(cx, node, CopyState::Present, Some(&record)),
+                Ok(record) => return describe_copy(cx, node, CopyState::Present, Some(&record)),
                 Err(_) => CopyState::Unreadable,
             },
             // `Known` is never the answer, because the request names no record.
             Some(ReplicaState::Known | ReplicaState::Unreadable) => CopyState::Unreadable,
         };
-        report(cx, node, state, None)
+        describe_copy(cx, node, state, None)
     }
 
     fn hint_reports(&self, cx: &Cx<'_>) -> Vec<HintReport> {
@@ -105,8 +105,8 @@ impl ExplainOp {
                     reports.push(HintReport {
                         holder: cx.cluster.name(holder),
                         owner: cx.cluster.name(*owner),
-                        versions: shown(Some(&record.version_set)),
-                        clock: clock(Some(&record.version_set)),
+                        versions: client_versions(Some(&record.version_set)),
+                        clock: clock_entries(Some(&record.version_set)),
                     });
                 }
             }
@@ -118,8 +118,10 @@ impl ExplainOp {
 impl Operation for ExplainOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) if self.hints.owns(reply.id) => self.hints.collect(cx, reply),
-            Input::Reply(reply) => self.records.collect(cx, reply),
+            Input::Reply(reply) if self.hints.is_current_rpc(reply.id) => {
+                self.hints.record_reply(cx, reply);
+            }
+            Input::Reply(reply) => self.records.record_reply(cx, reply),
             Input::Notice(_) | Input::Timeout | Input::Cancel | Input::Replan | Input::Refresh => {}
         }
         let expects_more = !self.records.is_complete()
@@ -135,30 +137,35 @@ impl Operation for ExplainOp {
     }
 }
 
-fn report(cx: &Cx<'_>, node: NodeId, state: CopyState, record: Option<&Record>) -> ReplicaReport {
+fn describe_copy(
+    cx: &Cx<'_>,
+    node: NodeId,
+    state: CopyState,
+    record: Option<&Record>,
+) -> ReplicaReport {
     let suspect = record.is_some_and(|record| record.suspect);
     let version_set = record.map(|record| &record.version_set);
     ReplicaReport {
         node: cx.cluster.name(node),
         state: if suspect { CopyState::Suspect } else { state },
-        versions: shown(version_set),
-        clock: clock(version_set),
-        agreement: record.and_then(|record| agreement(cx, record)),
+        versions: client_versions(version_set),
+        clock: clock_entries(version_set),
+        agreement: record.and_then(|record| paxos_report(cx, record)),
     }
 }
 
-fn agreement(cx: &Cx<'_>, record: &Record) -> Option<AgreementReport> {
+fn paxos_report(cx: &Cx<'_>, record: &Record) -> Option<AgreementReport> {
     let version_set = &record.version_set;
     let vote = record.vote?;
     Some(AgreementReport {
         version: version_set.version_number()?,
-        round: round(cx, version_set.ballot()?.round),
+        round: paxos_round_report(cx, version_set.ballot()?.round),
         accepted: vote.accepted,
-        promised: round(cx, vote.promised),
+        promised: paxos_round_report(cx, vote.promised),
     })
 }
 
-fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
+fn paxos_round_report(cx: &Cx<'_>, round: Round) -> RoundReport {
     let mut voters = cx.cluster.config.voters.iter();
     let voter = voters.find(|voter| voter.uuid == round.actor.uuid);
     RoundReport {
@@ -171,16 +178,16 @@ fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
     }
 }
 
-fn shown(version_set: Option<&VersionSet>) -> Vec<Version> {
+fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
     let versions = version_set.into_iter().flat_map(VersionSet::siblings);
     // The dot of a computed version names no write, so only its value tells an operator something.
     let with_value = version_set.is_some_and(|set| set.rules().computes_version());
     versions
-        .map(|(dot, sibling)| version(dot, sibling, with_value))
+        .map(|(dot, sibling)| to_client_version(dot, sibling, with_value))
         .collect()
 }
 
-fn clock(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
+fn clock_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
     let clock = version_set.into_iter().flat_map(|c| c.clock().iter());
     let clock = clock.filter(|(actor, _)| !actor.is_synthetic());
     clock.map(|(actor, n)| (actor.to_string(), n)).collect()

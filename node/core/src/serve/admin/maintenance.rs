@@ -68,14 +68,14 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::Quarantine { node, after } => {
-            let node = known_node(cx, &node)?;
+            let node = find_node_by_name(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
-            let call = salvage::request(after.unwrap_or_default());
+            let call = salvage::page_request(after.unwrap_or_default());
             ask_one(cx, origin, node, &call, deadline, salvage::report);
         }
         MaintenanceRequest::Discard { node, ids } => {
-            let node = known_node(cx, &node)?;
+            let node = find_node_by_name(cx, &node)?;
             if ids.len() > QUARANTINE_ITEMS_MAX {
                 return Err(invalid(format!(
                     "at most {QUARANTINE_ITEMS_MAX} records are dropped at one time"
@@ -87,7 +87,7 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::Drain { node, on } => {
-            let node = known_node(cx, &node)?;
+            let node = find_node_by_name(cx, &node)?;
             ask_one(cx, origin, node, &Drain { on }, soon, |_, ()| {
                 Some(MaintenanceReply::Drain)
             });
@@ -96,9 +96,9 @@ pub(crate) fn begin(
     Ok(())
 }
 
-fn known_node(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
+fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
     let node = NodeId::of_name(name);
-    if node != cx.cluster.me && !cx.cluster.knows(node) {
+    if node != cx.cluster.me && !cx.cluster.is_known_node(node) {
         return Err(invalid(format!(
             "there is no node {name:?}; see quorate cluster status"
         )));

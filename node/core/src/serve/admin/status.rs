@@ -34,7 +34,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         row.applicant = is_barred && cx.cluster.is_pending(&member.name);
         let state = if !is_barred {
             cx.cluster.gossip.state(member.id).unwrap_or(State::Up)
-        } else if cx.cluster.is_applying(member.id) {
+        } else if cx.cluster.recently_asked_to_join(member.id) {
             State::Up
         } else {
             State::Down
@@ -47,7 +47,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
             row.site.clone_from(&member.site);
         }
         row.weight = member.weight;
-        row.owned_millionths = owned(cx, member.id);
+        row.owned_millionths = ownership_ppm(cx, member.id);
         if has_left(cx.cluster, member.id) && row.hints_held == 0 {
             // Omit a node that has left the ring and holds no hints.
             continue;
@@ -55,7 +55,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         row.state = match state {
             State::Suspect => NodeState::Suspect,
             State::Down => NodeState::Down,
-            State::Up => state_of_live(cx, member.id),
+            State::Up => live_node_state(cx, member.id),
         };
         if row.id.is_none()
             && let Some((update, _)) = cx.cluster.gossip.row(member.id)
@@ -114,7 +114,7 @@ pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
 
 /// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
 /// reads with the newest ring.
-fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
+fn live_node_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
     match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
         (true, true) => NodeState::Up,
@@ -128,7 +128,7 @@ fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
 
 /// Returns the node's share of its site's partition replicas, in millionths. Counts at most three replicas
 /// of each partition.
-fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
+fn ownership_ppm(cx: &Cx<'_>, node: NodeId) -> u32 {
     let count = cx.cluster.ring.partitions().count();
     let list = |p| {
         cx.cluster

@@ -75,7 +75,7 @@ pub(crate) fn directory_hash(uuid: NodeUuid) -> u64 {
 }
 
 /// Returns the error that tells a consumer to begin again.
-pub(super) fn resync(why: &str) -> ErrorBody {
+pub(super) fn resync_error(why: &str) -> ErrorBody {
     let message =
         format!("changes may be missing, because {why}. Discard the cursor, and begin again");
     ErrorBody::new(ErrorCode::Resync, message)
@@ -83,7 +83,7 @@ pub(super) fn resync(why: &str) -> ErrorBody {
 
 impl FeedCursor {
     /// Returns the cursor of a request, or a new one.
-    pub(super) fn of(
+    pub(super) fn from_request(
         cluster: &Cluster,
         bucket: &Bucket,
         request: &FeedRequest,
@@ -103,10 +103,10 @@ impl FeedCursor {
             return Ok(Self::new(cluster, bucket, interest, request.from_now));
         }
         let scope = CursorScope::Feed(&request.bucket);
-        let cursor = decode_body::<Self>(&scope.open(&request.cursor)?).ok();
+        let cursor = decode_body::<Self>(&scope.decode_cursor(&request.cursor)?).ok();
         let mut cursor = cursor
-            .filter(Self::is_sound)
-            .ok_or_else(|| scope.invalid())?;
+            .filter(Self::is_well_formed)
+            .ok_or_else(|| scope.invalid_cursor_error())?;
         if let Some((first, last)) = part {
             if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
                 return Err(invalid(
@@ -128,7 +128,7 @@ impl FeedCursor {
     }
 
     /// False if no node has made this cursor. Anyone can compute the checksum.
-    fn is_sound(&self) -> bool {
+    fn is_well_formed(&self) -> bool {
         let mut nodes = BTreeSet::new();
         let fits = |log: &Followed| {
             log.listing
@@ -149,13 +149,13 @@ impl FeedCursor {
         let mut cursor = Self {
             interest,
             incarnation: cluster.catalogue.incarnation(),
-            forced_in: cluster.catalogue.forced_in(),
+            forced_in: cluster.catalogue.last_forced_epoch(),
             starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
             site: cluster.serving_site(&bucket.info).map(str::to_owned),
             epoch: cluster.config.epoch,
-            retired_max: retired_max(cluster, bucket),
+            retired_max: retired_directories_max(cluster, bucket),
             stage: if from_now {
                 FeedStage::Behind
             } else {
@@ -174,7 +174,7 @@ impl FeedCursor {
 
     /// Ends the first round. A log without a head is read from its beginning, if that covers all of the
     /// node's records. Listing it later would miss a key that has moved there, and was deleted and collected.
-    pub(super) fn begun(&mut self) {
+    pub(super) fn end_first_round(&mut self) {
         let is_covered = self.starts == 0 || self.stage != FeedStage::Snapshot;
         for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
             log.after = is_covered.then(LogPosition::default);
@@ -183,15 +183,19 @@ impl FeedCursor {
     }
 
     /// Brings the cursor to this node's epoch. Fails if it can no longer be followed.
-    pub(super) fn update(&mut self, cluster: &Cluster, bucket: &Bucket) -> Result<(), ErrorBody> {
+    pub(super) fn update_to_epoch(
+        &mut self,
+        cluster: &Cluster,
+        bucket: &Bucket,
+    ) -> Result<(), ErrorBody> {
         let config = &cluster.config;
         // These two come first: the epoch of such a cursor may never arrive here.
         if self.incarnation != cluster.catalogue.incarnation() {
-            return Err(resync("the cursor is of another cluster"));
+            return Err(resync_error("the cursor is of another cluster"));
         }
-        let forced_in = cluster.catalogue.forced_in();
+        let forced_in = cluster.catalogue.last_forced_epoch();
         if self.forced_in < forced_in && forced_in <= self.epoch {
-            return Err(resync(
+            return Err(resync_error(
                 "a forced change has given up the nodes that made the cursor",
             ));
         }
@@ -200,27 +204,29 @@ impl FeedCursor {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if bucket.id != self.interest.bucket {
-            return Err(resync("the bucket was dropped and created again"));
+            return Err(resync_error("the bucket was dropped and created again"));
         }
         if bucket.info.feed_starts != self.starts {
-            return Err(resync("the feed was turned off and on again"));
+            return Err(resync_error("the feed was turned off and on again"));
         }
         let site = self.site.as_deref();
         if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {
-            return Err(resync(&format!(
+            return Err(resync_error(&format!(
                 "the cursor follows site {site}, which does not serve the bucket here"
             )));
         }
         let mut followed = (config.history.iter())
             .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
         if followed.any(|(_, history)| self.epoch < history.vacated) {
-            return Err(resync("a placement has left the site since"));
+            return Err(resync_error("a placement has left the site since"));
         }
         self.forced_in = forced_in;
         // The bucket may have fewer replicas now.
-        self.retired_max = self.retired_max.min(retired_max(cluster, bucket));
+        self.retired_max = self
+            .retired_max
+            .min(retired_directories_max(cluster, bucket));
         if config.retired(site) >= self.retired_max {
-            return Err(resync(
+            return Err(resync_error(
                 "too many nodes have left or lost their disks since the cursor was current",
             ));
         }
@@ -229,18 +235,18 @@ impl FeedCursor {
         Ok(())
     }
 
-    pub(super) fn log_of(&self, node: NodeId) -> Option<&Followed> {
+    pub(super) fn followed_log(&self, node: NodeId) -> Option<&Followed> {
         self.logs.iter().find(|log| log.node == node)
     }
 
     /// Returns the members whose logs the cursor follows.
-    pub(super) fn voters(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
-        let is_followed = |voter: &Voter| self.follows(cluster, cluster.site_of(voter.node));
+    pub(super) fn followed_members(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
+        let is_followed = |voter: &Voter| self.follows_site(cluster, cluster.site_of(voter.node));
         cluster.config.voters.iter().copied().filter(is_followed)
     }
 
     /// Returns whether the cursor follows the logs of a site. A site without the bucket keeps no log of it.
-    fn follows(&self, cluster: &Cluster, site: &str) -> bool {
+    fn follows_site(&self, cluster: &Cluster, site: &str) -> bool {
         (self.site.as_ref()).map_or_else(
             || cluster.is_in_site(self.interest.bucket, site),
             |followed| followed == site,
@@ -253,7 +259,7 @@ impl FeedCursor {
         let epoch = cluster.config.epoch;
         let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
         let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
-        let voters: Vec<_> = self.voters(cluster).collect();
+        let voters: Vec<_> = self.followed_members(cluster).collect();
         for voter in voters
             .into_iter()
             .filter(|voter| voter.uuid != NodeUuid::NONE)
@@ -274,17 +280,17 @@ impl FeedCursor {
     }
 
     /// Forgives the retired directories, if all that they held is in the logs that are passed.
-    pub(super) fn forgive(&mut self, cluster: &Cluster, bucket: &Bucket) {
+    pub(super) fn clear_retired_if_covered(&mut self, cluster: &Cluster, bucket: &Bucket) {
         let config = &cluster.config;
-        let is_calm =
-            config.phase == Phase::Stable && self.logs.len() == self.voters(cluster).count();
+        let is_calm = config.phase == Phase::Stable
+            && self.logs.len() == self.followed_members(cluster).count();
         if is_calm && self.logs.iter().all(|log| log.is_drained) {
-            self.retired_max = retired_max(cluster, bucket);
+            self.retired_max = retired_directories_max(cluster, bucket);
         }
     }
 
     /// Returns the bytes for the consumer.
-    pub(super) fn seal(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
+    pub(super) fn encode(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
         self.digests.extend(digests);
         self.digests
             .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
@@ -294,7 +300,7 @@ impl FeedCursor {
 }
 
 /// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
-fn retired_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
+fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
     cluster.config.retired(cluster.serving_site(&bucket.info)) + half.needed() as u64
 }

@@ -85,15 +85,15 @@ pub(crate) struct Logs {
 }
 
 /// Returns the feeds that this node logs. A site that a bucket has left deletes its log, which names keys.
-fn feeds_here(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
-    let mut feeds = cluster.catalogue.feeds();
+fn local_feed_retentions(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
+    let mut feeds = cluster.catalogue.feed_retentions();
     feeds.retain(|bucket, _| cluster.is_in_this_site(*bucket));
     feeds
 }
 
 impl Derived for Logs {
     fn configure(&mut self, cx: &Cx<'_>) {
-        let retention_ms = feeds_here(cx.cluster);
+        let retention_ms = local_feed_retentions(cx.cluster);
         if retention_ms
             .keys()
             .any(|bucket| !self.retention_ms.contains_key(bucket))
@@ -113,13 +113,13 @@ impl Derived for Logs {
         }
         let digest = state_digest(key, write.new.version_set());
         let is_unchanged = write
-            .earlier()
+            .possible_prior_states()
             .all(|state| state_digest(key, state.version_set()) == digest);
         if digest == 0 || is_unchanged {
             return;
         }
         let now_ms = cx.guessed_time_ms();
-        let entry = feed::entry(self.staged, now_ms, key, digest);
+        let entry = feed::put_log_entry(self.staged, now_ms, key, digest);
         let extent = self.extents.entry(key.bucket).or_default();
         extent.add(entry.bytes(), now_ms);
         extent.newest = self.staged;
@@ -134,7 +134,7 @@ impl Derived for Logs {
 
     fn invalidate(&mut self, _cx: &Cx<'_>, loss: Loss) {
         match loss {
-            Loss::Gap(_) => self.raise_floors(),
+            Loss::Gap(_) => self.invalidate_positions(),
             // The node has no records any more, so each log is complete from its beginning.
             Loss::Quarantine => self.floors.clear(),
         }
@@ -157,7 +157,7 @@ impl Derived for Logs {
                     more,
                 },
                 Some(LogWork::Counting),
-            ) => self.count(page, more),
+            ) => self.count_existing_entries(page, more),
             (
                 Trigger::Scanned {
                     page: Ok(page),
@@ -203,7 +203,7 @@ impl Logs {
     pub(crate) fn new(cluster: &Cluster, starts: u64, floors: Option<&Bytes>) -> Self {
         let floors = floors.map_or_else(|| Some(Floors::new()), |value| feed::parse_floors(value));
         let mut logs = Self {
-            retention_ms: feeds_here(cluster),
+            retention_ms: local_feed_retentions(cluster),
             head: LogPosition(starts, 0),
             staged: LogPosition(starts, 0),
             unlogged: LogPosition::default(),
@@ -215,7 +215,7 @@ impl Logs {
             work: None,
         };
         if floors.is_none() {
-            logs.raise_floors();
+            logs.invalidate_positions();
         }
         logs
     }
@@ -227,7 +227,7 @@ impl Logs {
     }
 
     /// False if a log certainly has no entry after this position.
-    pub(crate) fn may_go_on(&self, bucket: BucketId, after: LogPosition) -> bool {
+    pub(crate) fn may_have_entries_after(&self, bucket: BucketId, after: LogPosition) -> bool {
         after.0 < self.head.0
             || self
                 .extents
@@ -236,19 +236,19 @@ impl Logs {
     }
 
     /// True if a log has all its entries after this position.
-    pub(crate) fn is_whole(&self, bucket: BucketId, after: LogPosition) -> bool {
+    pub(crate) fn is_complete_after(&self, bucket: BucketId, after: LogPosition) -> bool {
         self.floors.get(&bucket).is_none_or(|floor| *floor <= after) && after <= self.head
     }
 
     /// Voids all positions below the head.
-    fn raise_floors(&mut self) {
+    fn invalidate_positions(&mut self) {
         self.floors
             .extend(self.retention_ms.keys().map(|bucket| (*bucket, self.head)));
         self.has_unstored_floors |= !self.retention_ms.is_empty();
     }
 
     /// Returns the bytes of all logs, and the time of their oldest entry in unix milliseconds.
-    pub(crate) fn extent(&self) -> (usize, Option<u64>) {
+    pub(crate) fn size_and_oldest_time(&self) -> (usize, Option<u64>) {
         let extents = self.extents.values();
         let oldest_ms = extents.clone().filter_map(|extent| extent.oldest_ms).min();
         (extents.map(|extent| extent.bytes).sum(), oldest_ms)
@@ -257,7 +257,7 @@ impl Logs {
     /// Counts the entries of earlier processes, or reads a log that is too old or too large.
     fn next_step(&mut self, cx: &Cx<'_>) -> Maintenance {
         if self.has_unstored_floors {
-            return self.with_floors(Vec::new());
+            return self.write_with_floors(Vec::new());
         }
         if let Some(from) = self.uncounted.clone() {
             return self.scan(from, Bytes::new(), LogWork::Counting);
@@ -269,13 +269,13 @@ impl Logs {
         let largest = extents
             .clone()
             .max_by_key(|(_, extent)| extent.bytes)
-            .filter(|_| self.excess(cx) > 0);
+            .filter(|_| self.excess_bytes(cx) > 0);
         // A busy log always has an old entry. So the one that is overdue for longest comes first.
         let old = extents
             .filter(|(bucket, extent)| {
                 extent
                     .oldest_ms
-                    .is_some_and(|at| self.is_old(cx, **bucket, at))
+                    .is_some_and(|at| self.is_past_retention(cx, **bucket, at))
             })
             .min_by_key(|(bucket, extent)| {
                 Some(
@@ -297,11 +297,13 @@ impl Logs {
     }
 
     /// Returns by how many bytes the logs are too large.
-    fn excess(&self, cx: &Cx<'_>) -> usize {
-        self.extent().0.saturating_sub(cx.limits.feed_bytes_max)
+    fn excess_bytes(&self, cx: &Cx<'_>) -> usize {
+        self.size_and_oldest_time()
+            .0
+            .saturating_sub(cx.limits.feed_bytes_max)
     }
 
-    fn is_old(&self, cx: &Cx<'_>, bucket: BucketId, at_ms: u64) -> bool {
+    fn is_past_retention(&self, cx: &Cx<'_>, bucket: BucketId, at_ms: u64) -> bool {
         let has_passed =
             |retention_ms: &u64| cx.cluster_time_ms() >= Some(at_ms.saturating_add(*retention_ms));
         self.retention_ms.get(&bucket).is_none_or(has_passed)
@@ -313,14 +315,14 @@ impl Logs {
     }
 
     /// Stores the floors together with `writes`.
-    fn with_floors(&mut self, mut writes: Vec<Write>) -> Maintenance {
+    fn write_with_floors(&mut self, mut writes: Vec<Write>) -> Maintenance {
         self.has_unstored_floors = false;
         writes.push(feed::store_floors(&self.floors));
         Maintenance::Write(writes)
     }
 
     /// Adds a page's entries of earlier processes to the extents of their logs.
-    fn count(&mut self, page: &[(Bytes, Bytes)], more: bool) -> Maintenance {
+    fn count_existing_entries(&mut self, page: &[(Bytes, Bytes)], more: bool) -> Maintenance {
         for (key, value) in page {
             if let Some(entry) = LogEntry::parse(key, value)
                 && entry.position.0 < self.head.0
@@ -349,11 +351,13 @@ impl Logs {
         let mut bytes = 0;
         let mut last = None;
         let mut first_kept_ms = None;
-        let excess = self.excess(cx);
+        let excess = self.excess_bytes(cx);
         for (key, value) in page {
             let at_ms = LogEntry::parse(key, value).map_or(0, |entry| entry.at_ms);
             let position = LogPosition::parse(key).map(|(_, position)| position);
-            if excess <= bytes && !self.is_old(cx, bucket, at_ms) || position > Some(self.head) {
+            if excess <= bytes && !self.is_past_retention(cx, bucket, at_ms)
+                || position > Some(self.head)
+            {
                 first_kept_ms = Some(at_ms);
                 break;
             }
@@ -380,6 +384,6 @@ impl Logs {
             last,
             bytes,
         });
-        Some(self.with_floors(writes))
+        Some(self.write_with_floors(writes))
     }
 }

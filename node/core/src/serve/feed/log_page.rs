@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Returns a page that reaches the present head of the log, and has no entries yet.
-pub(crate) fn at_head(
+pub(crate) fn empty_at_head(
     cx: &Cx<'_>,
     logs: &Logs,
     request: &LogRequest,
@@ -30,17 +30,17 @@ pub(crate) fn at_head(
 }
 
 /// Returns the scan for up to `limit` entries before the present head; `None` if there are certainly none.
-pub(crate) fn bounds(
+pub(crate) fn scan_bounds(
     logs: &Logs,
     request: &LogRequest,
     limit: usize,
 ) -> Result<Option<Bounds>, PageRefusal> {
-    check_floor(logs, request)?;
+    check_not_trimmed(logs, request)?;
     let bucket = request.interest.bucket;
     let head = logs.head(bucket).ok_or(PageRefusal::NoLog)?;
     let after = request
         .after
-        .filter(|after| *after < head && logs.may_go_on(bucket, *after));
+        .filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
     Ok(after.map(|after| {
         let start = successor(&after.store_key(bucket));
         let end = successor(&head.store_key(bucket));
@@ -52,7 +52,7 @@ pub(crate) fn bounds(
 }
 
 /// Adds the scanned entries to a page. `more` is true if the scan has stopped before the head.
-pub(crate) fn fill(
+pub(crate) fn add_entries(
     page: &mut LogPage,
     logs: &Logs,
     request: &LogRequest,
@@ -60,7 +60,7 @@ pub(crate) fn fill(
     more: bool,
 ) -> Result<(), PageRefusal> {
     // A trim may have overtaken the scan.
-    check_floor(logs, request)?;
+    check_not_trimmed(logs, request)?;
     for (key, value) in pairs {
         let entry = LogEntry::parse(key, value).ok_or(PageRefusal::LogTrimmed)?;
         if more {
@@ -74,9 +74,9 @@ pub(crate) fn fill(
     Ok(())
 }
 
-fn check_floor(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusal> {
+fn check_not_trimmed(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusal> {
     match request.after {
-        Some(after) if !logs.is_whole(request.interest.bucket, after) => {
+        Some(after) if !logs.is_complete_after(request.interest.bucket, after) => {
             Err(PageRefusal::LogTrimmed)
         }
         Some(_) | None => Ok(()),

@@ -25,7 +25,7 @@ pub(super) struct MemberNames {
 }
 
 impl MemberNames {
-    pub(super) fn of(mut listing: RangePage) -> Option<Self> {
+    pub(super) fn from_page(mut listing: RangePage) -> Option<Self> {
         let PageAnnex::Log(log) = listing.annex.take()? else {
             return None;
         };
@@ -34,7 +34,7 @@ impl MemberNames {
 }
 
 /// A listed record counts like an entry of the log.
-fn name_of(row: &Row) -> Option<LoggedName> {
+fn row_as_log_entry(row: &Row) -> Option<LoggedName> {
     Some(LoggedName(RecordKey::parse(&row.key)?, row.digest?))
 }
 
@@ -59,7 +59,10 @@ pub(super) struct Names {
 impl Names {
     /// Takes the entries of all logs and the listed records in turn, so that a short page advances each of
     /// them. The listings advance together: only what lies before the nearest stop is read.
-    pub(super) fn of(members: &Gather<ReadRange, MemberNames>, delivered: &BTreeSet<u64>) -> Self {
+    pub(super) fn from_answers(
+        members: &Gather<ReadRange, MemberNames>,
+        delivered: &BTreeSet<u64>,
+    ) -> Self {
         let mut queues: Vec<Vec<(NodeId, LoggedName)>> = Vec::new();
         for (node, answer) in members.answers() {
             let entries = answer.log.entries.iter();
@@ -73,7 +76,7 @@ impl Names {
             .into_iter();
         queues.push(
             listed
-                .filter_map(|(node, row)| Some((node, name_of(row)?)))
+                .filter_map(|(node, row)| Some((node, row_as_log_entry(row)?)))
                 .collect(),
         );
         let mut names = Self::default();
@@ -104,7 +107,7 @@ impl Names {
     }
 
     /// Moves a log up to its first name that the consumer has not got. True if the log is at its head.
-    pub(super) fn advance(
+    pub(super) fn advance_log_position(
         &self,
         log: &mut Followed,
         answer: &MemberNames,
@@ -127,7 +130,7 @@ impl Names {
         } else if let Some((position, _)) = entries[..passed].last() {
             log.after = Some(*position);
         }
-        let mut listed = answer.listing.rows.iter().filter_map(name_of);
+        let mut listed = answer.listing.rows.iter().filter_map(row_as_log_entry);
         log.listing = match listed.find(|name| !is_passed(name)) {
             Some(LoggedName(key, _)) => Some(key.store_key()),
             None => answer.listing.stop.as_deref().map(successor),

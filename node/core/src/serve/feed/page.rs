@@ -16,7 +16,7 @@ use quorate_wire::{
 };
 
 use super::{
-    cursor::{FeedCursor, FeedStage, Followed, resync},
+    cursor::{FeedCursor, FeedStage, Followed, resync_error},
     names::{MemberNames, Names},
     watchers::is_notification,
 };
@@ -93,7 +93,7 @@ pub(crate) struct FeedOp {
 }
 
 /// Returns when a request stops waiting. That leaves it time for a last read.
-pub(super) fn end_of_waiting(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> Instant {
+pub(super) fn wait_deadline(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> Instant {
     let wait = Duration::from_millis(wait_ms.into());
     cx.now.mono + wait.min(deadline.since(cx.now.mono) / 4 * 3)
 }
@@ -113,14 +113,14 @@ pub(super) fn acquire_permit(
 }
 
 /// Reports an operation that has got no permit in time, and returns its error.
-pub(super) fn queued_too_long(cx: &mut Cx<'_>) -> ErrorBody {
+pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
     cx.out.event(Event::Refused { limit });
     let message = format!("too many waiters read at once (limit {limit}); nothing was applied");
     ErrorBody::overloaded(limit, message)
 }
 
-fn with_feed(cx: &Cx<'_>, name: &str) -> Result<Bucket, ErrorBody> {
+fn find_bucket_with_feed(cx: &Cx<'_>, name: &str) -> Result<Bucket, ErrorBody> {
     let bucket = cx.cluster.catalogue.find(name)?;
     if bucket.info.feed_ms == 0 {
         return Err(invalid(format!(
@@ -143,8 +143,8 @@ impl FeedOp {
                 "limit is 1 to {KEYS_PAGE_MAX}, and digests are at most {DIGESTS_MAX}"
             )));
         }
-        let bucket = with_feed(cx, &request.bucket)?;
-        let cursor = FeedCursor::of(cx.cluster, &bucket, &request)?;
+        let bucket = find_bucket_with_feed(cx, &request.bucket)?;
+        let cursor = FeedCursor::from_request(cx.cluster, &bucket, &request)?;
         let is_first = request.cursor.is_empty();
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let digests = request.digests.iter().chain(&cursor.digests).copied();
@@ -153,7 +153,7 @@ impl FeedOp {
             origin,
             // A new snapshot needs every key, whatever the consumer has seen before.
             delivered: digests.filter(|digest| !is_first && *digest != 0).collect(),
-            until: end_of_waiting(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
+            until: wait_deadline(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
             request,
             bucket,
             cursor,
@@ -169,17 +169,17 @@ impl FeedOp {
             page_bytes: 0,
             deadline,
         };
-        op.plan(cx)?;
+        op.update_cursor_and_begin(cx)?;
         Ok(op)
     }
 
     /// Brings the cursor to the present configuration, and begins a round.
-    fn plan(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
-        self.bucket = with_feed(cx, &self.request.bucket)?;
+    fn update_cursor_and_begin(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+        self.bucket = find_bucket_with_feed(cx, &self.request.bucket)?;
         if self.is_first {
-            self.cursor = FeedCursor::of(cx.cluster, &self.bucket, &self.request)?;
+            self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
         }
-        self.cursor.update(cx.cluster, &self.bucket)?;
+        self.cursor.update_to_epoch(cx.cluster, &self.bucket)?;
         let ring = &cx.cluster.ring;
         let interest = self.cursor.interest;
         let [first, last] =
@@ -199,20 +199,20 @@ impl FeedOp {
         }
         let now = cx.now.mono;
         self.round_began = now;
-        self.step = PageStep::Asking(now + self.step_time(cx));
+        self.step = PageStep::Asking(now + self.step_timeout(cx));
         self.members
             .set_timer(cx, Resend::new(self.rpc_timeout(cx)));
-        self.ask(cx);
+        self.request_changed_keys(cx);
     }
 
-    fn step_time(&self, cx: &Cx<'_>) -> Duration {
+    fn step_timeout(&self, cx: &Cx<'_>) -> Duration {
         STEP_TIME.min(self.deadline.since(cx.now.mono) / 3)
     }
 
     /// Returns how long the slowest member that is still to answer may take. A round that waited less would
     /// never follow the log of a distant member.
     fn rpc_timeout(&self, cx: &Cx<'_>) -> Duration {
-        self.awaited(cx)
+        self.awaited_members(cx)
             .map(|node| cx.rpc_timeout(node))
             .max()
             .unwrap_or(cx.limits.replica_limit_min)
@@ -220,13 +220,13 @@ impl FeedOp {
     }
 
     /// Returns the members within reach that have not answered in this round.
-    fn awaited(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+    fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         let members = self.cursor.logs.iter().map(|log| log.node);
         members.filter(|node| !self.members.has_answered(*node) && cx.cluster.reaches(*node))
     }
 
     /// Asks those members for the next entries of their logs, and the next records of their listings.
-    fn ask(&mut self, cx: &mut Cx<'_>) {
+    fn request_changed_keys(&mut self, cx: &mut Cx<'_>) {
         let interest = self.cursor.interest;
         let watches = cx.now.mono < self.until;
         let limit = self.request.limit as usize;
@@ -253,33 +253,33 @@ impl FeedOp {
         self.is_majority(|node| self.members.has_answered(node))
     }
 
-    fn take_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        if self.members.owns(reply.id) && is_notification(&reply) {
-            return self.notified(cx);
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        if self.members.is_current_rpc(reply.id) && is_notification(&reply) {
+            return self.on_change_notified(cx);
         }
         match self.members.accept(cx, reply) {
-            Some((from, Ok(page))) => match MemberNames::of(page) {
-                Some(answer) => self.take_names(cx, from, answer),
+            Some((from, Ok(page))) => match MemberNames::from_page(page) {
+                Some(answer) => self.on_changed_keys(cx, from, answer),
                 None => self.wait(),
             },
             Some((from, Err(PageRefusal::LogTrimmed))) => {
                 let name = cx.cluster.name(from);
                 let why =
                     format!("the log of {name} has lost entries that the cursor had not passed");
-                self.fail(cx, resync(&why))
+                self.fail(cx, resync_error(&why))
             }
             // A member that refuses for another reason counts as silent, and is asked again.
             Some((_, Err(_))) | None => self.wait(),
         }
     }
 
-    fn take_names(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberNames) -> Flow {
+    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberNames) -> Flow {
         let PageStep::Asking(until) = self.step else {
             // A log that was too late for this round may have changes for the next.
             return if answer.log.entries.is_empty() {
                 self.wait()
             } else {
-                self.notified(cx)
+                self.on_change_notified(cx)
             };
         };
         // A position means nothing in the log of another data directory.
@@ -287,16 +287,16 @@ impl FeedOp {
             log.directory
                 .is_none_or(|known| known == answer.log.directory)
         };
-        let Some(log) = self.cursor.log_of(from).filter(is_same) else {
+        let Some(log) = self.cursor.followed_log(from).filter(is_same) else {
             return self.wait();
         };
         if log.after.is_none() && !self.is_first {
             let name = cx.cluster.name(from);
             let why = format!("{name} was silent or still joining when the snapshot began");
-            return self.fail(cx, resync(&why));
+            return self.fail(cx, resync_error(&why));
         }
         self.members.record(from, answer);
-        if self.awaited(cx).next().is_none() {
+        if self.awaited_members(cx).next().is_none() {
             return self.begin_reads(cx);
         }
         // A log that misses the first round may cost a resync later, so that round waits longer.
@@ -313,17 +313,17 @@ impl FeedOp {
         if self.is_first && !self.has_majority() {
             return self.fail_without_majority(cx);
         }
-        self.names = Names::of(&self.members, &self.delivered);
+        self.names = Names::from_answers(&self.members, &self.delivered);
         self.step = PageStep::Reading {
             started: 0,
             open: 0,
-            until: cx.now.mono + self.step_time(cx),
+            until: cx.now.mono + self.step_timeout(cx),
         };
-        self.read(cx)
+        self.read_changed_keys(cx)
     }
 
     /// Starts reads while the page has room. Ends the round when none is open.
-    fn read(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> Flow {
         let PageStep::Reading {
             started,
             open,
@@ -344,7 +344,7 @@ impl FeedOp {
                 bytes: 0,
             };
             let notifiers = wanted.notifiers.clone();
-            if get::for_feed(cx, origin, wanted.key.clone(), notifiers, deadline).is_ok() {
+            if get::start_for_feed(cx, origin, wanted.key.clone(), notifiers, deadline).is_ok() {
                 *open += 1;
             }
             *started += 1;
@@ -356,7 +356,7 @@ impl FeedOp {
         }
     }
 
-    fn take_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
+    fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
         let PageStep::Reading { open, .. } = &mut self.step else {
             return self.wait();
         };
@@ -377,14 +377,14 @@ impl FeedOp {
             };
             // The first name is always taken, so that each page makes progress.
             wanted.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
-                && cx.hold(&mut self.origin, change.bytes()).is_ok();
+                && cx.reserve_memory(&mut self.origin, change.bytes()).is_ok();
             if wanted.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
                 self.page_bytes += change.bytes();
                 self.page.changes.push(change);
                 self.page.digests.extend(digest);
             }
         }
-        self.read(cx)
+        self.read_changed_keys(cx)
     }
 
     /// Moves the cursor. Then answers, or goes on until there is something to tell.
@@ -396,21 +396,29 @@ impl FeedOp {
                 continue;
             };
             let before = (log.after, log.listing.clone());
-            if self.names.advance(log, answer, &self.delivered) {
+            if self
+                .names
+                .advance_log_position(log, answer, &self.delivered)
+            {
                 at_head.insert(log.node);
             } else {
                 has_moved |= before != (log.after, log.listing.clone());
             }
         }
         if std::mem::take(&mut self.is_first) {
-            self.cursor.begun();
+            self.cursor.end_first_round();
         }
-        self.cursor.forgive(cx.cluster, &self.bucket);
-        let is_drained = |node| self.cursor.log_of(node).is_some_and(|log| log.is_drained);
+        self.cursor
+            .clear_retired_if_covered(cx.cluster, &self.bucket);
+        let is_drained = |node| {
+            self.cursor
+                .followed_log(node)
+                .is_some_and(|log| log.is_drained)
+        };
         let before = self.cursor.stage;
         self.page.current = self.is_majority(|node| at_head.contains(&node));
         self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_drained);
-        self.page.silent = self.silent(cx);
+        self.page.silent = self.silent_member_names(cx);
         // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
         let gains = has_moved && self.has_majority();
         self.page.stalled = !self.page.current && !gains;
@@ -432,7 +440,7 @@ impl FeedOp {
             || self.until <= now && (has_moved || self.page.current)
             || !has_moved && !self.is_majority(|node| cx.cluster.reaches(node))
         {
-            return self.end(cx);
+            return self.reply_with_page(cx);
         }
         if has_moved || self.is_notified && self.page.current && now < self.until {
             self.begin_round(cx);
@@ -449,7 +457,7 @@ impl FeedOp {
         self.step = PageStep::Paused(until);
     }
 
-    fn notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
         if matches!(self.step, PageStep::Paused(_)) && self.page.current && cx.now.mono < self.until
         {
@@ -458,24 +466,27 @@ impl FeedOp {
         self.wait()
     }
 
-    fn silent(&self, cx: &Cx<'_>) -> Vec<String> {
-        let members = self.cursor.voters(cx.cluster).map(|voter| voter.node);
+    fn silent_member_names(&self, cx: &Cx<'_>) -> Vec<String> {
+        let members = self
+            .cursor
+            .followed_members(cx.cluster)
+            .map(|voter| voter.node);
         cx.cluster
             .names(members.filter(|node| !self.members.has_answered(*node)))
     }
 
-    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.page.stalled && self.page.changes.is_empty() && !self.page.snapshot_ends {
             return self.fail_without_majority(cx);
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self.cursor.seal(&self.request.bucket, &page.digests);
+        page.cursor = self.cursor.encode(&self.request.bucket, &page.digests);
         cx.wakeups.release(self.handle);
         cx.finish(self.origin, Response::Changes(page))
     }
 
     fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
-        let silent = match &self.silent(cx)[..] {
+        let silent = match &self.silent_member_names(cx)[..] {
             [] => String::new(),
             names => format!(" (no answer from {})", names.join(", ")),
         };
@@ -497,17 +508,19 @@ impl FeedOp {
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
-    fn time_out(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         match self.step {
             PageStep::Queued(_) => {
-                let error = queued_too_long(cx);
+                let error = report_permit_timeout(cx);
                 return self.fail(cx, error);
             }
             _ if self.deadline <= now => return self.fail_incomplete(cx),
             PageStep::Asking(until) if until <= now => return self.begin_reads(cx),
-            PageStep::Asking(_) if self.members.tick(cx) => self.ask(cx),
-            PageStep::Paused(_) if self.until <= now => return self.end(cx),
+            PageStep::Asking(_) if self.members.back_off_if_due(cx) => {
+                self.request_changed_keys(cx);
+            }
+            PageStep::Paused(_) if self.until <= now => return self.reply_with_page(cx),
             PageStep::Paused(_) => self.begin_round(cx),
             PageStep::Asking(_) | PageStep::Reading { .. } => {}
         }
@@ -515,12 +528,12 @@ impl FeedOp {
     }
 
     /// A page ends in the epoch in which it began. So the round begins again, without what it has read.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
         for digest in std::mem::take(&mut self.page).digests {
             self.delivered.remove(&digest);
         }
         self.page_bytes = 0;
-        match self.plan(cx) {
+        match self.update_cursor_and_begin(cx) {
             Ok(()) => self.wait(),
             Err(error) => self.fail(cx, error),
         }
@@ -530,14 +543,16 @@ impl FeedOp {
 impl Operation for FeedOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.take_reply(cx, reply),
-            Input::Notice(Notice::Answered(number, answer)) => self.take_read(cx, number, *answer),
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Notice(Notice::Answered(number, answer)) => {
+                self.on_key_read(cx, number, *answer)
+            }
             Input::Notice(Notice::Permit) if matches!(self.step, PageStep::Queued(_)) => {
                 self.begin_round(cx);
                 self.wait()
             }
-            Input::Timeout => self.time_out(cx),
-            Input::Replan => self.replan(cx),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Replan => self.on_config_changed(cx),
             Input::Cancel => self.fail_incomplete(cx),
             Input::Notice(_) | Input::Refresh => self.wait(),
         }

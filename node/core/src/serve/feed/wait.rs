@@ -22,7 +22,7 @@ use quorate_wire::{
 };
 
 use super::{
-    page::{acquire_permit, end_of_waiting, queued_too_long},
+    page::{acquire_permit, report_permit_timeout, wait_deadline},
     watchers::{RENEWAL_INTERVAL, is_notification, item_hash},
 };
 use crate::{
@@ -36,12 +36,12 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Reply, Tags, cancelled},
+        operation::{Flow, Input, Operation, Reply, Tags, cancelled_error},
     },
     serve::{
         get,
-        range::query::{QueryOp, is_short},
-        validate::{invalid, locate, open},
+        range::query::{QueryOp, is_page_underfilled},
+        validate::{decode_context, invalid, resolve_key},
     },
     storage::RecordKey,
 };
@@ -107,11 +107,11 @@ impl WaitOp {
     ) -> Result<Self, ErrorBody> {
         let (record_key, unless) = match &request.watched {
             Watched::Key { get, unless } => (
-                locate(cx, &get.bucket, &get.key, &get.sort)?.1,
+                resolve_key(cx, &get.bucket, &get.key, &get.sort)?.1,
                 unless.as_ref(),
             ),
             Watched::Items { query, .. } => match &query.source {
-                Source::Items(key) => (locate(cx, &query.bucket, key, &[])?.1, None),
+                Source::Items(key) => (resolve_key(cx, &query.bucket, key, &[])?.1, None),
                 Source::Index(_) => {
                     return Err(invalid(
                         "an index cannot be waited for; follow the bucket's feed",
@@ -126,11 +126,11 @@ impl WaitOp {
         let known = match unless {
             // An error would stop the caller for good. It gets the present state, and a good context.
             Some(sealed) if is_foreign(sealed) => None,
-            Some(sealed) => Some(open(cx, &record_key, sealed)?),
+            Some(sealed) => Some(decode_context(cx, &record_key, sealed)?),
             None => Some(Context::default()),
         };
         let deadline = cx.cluster.deadline(request.timeout_ms);
-        let until = end_of_waiting(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
+        let until = wait_deadline(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
         // A long wait must not make its reads wait long for silent replicas.
         let waiting = Duration::from_millis(request.wait_ms.into());
         let read_time = deadline
@@ -156,11 +156,11 @@ impl WaitOp {
             soft_deadline: deadline,
             deadline,
         };
-        op.watch(cx);
+        op.register_watches(cx);
         Ok(op)
     }
 
-    fn watch(&mut self, cx: &mut Cx<'_>) {
+    fn register_watches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
         if self.waits
@@ -175,37 +175,37 @@ impl WaitOp {
         // The first notifications are those of one write, at each of its owners.
         self.earliest =
             now + PAUSE_MAX.min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
-        let owners = cx.by_speed(&cx.cluster.serving_owners(&self.record_key));
+        let owners = cx.reachable_by_latency(&cx.cluster.serving_owners(&self.record_key));
         let rpc_timeout = owners
             .iter()
             .map(|node| cx.rpc_timeout(*node))
             .max()
             .unwrap_or_default();
         self.step = WaitStep::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
-        self.ask(cx, owners, WatchRequest::Begin);
+        self.send_watch_requests(cx, owners, WatchRequest::Begin);
     }
 
     /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
-    fn renew(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+    fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         let now = cx.now.mono;
-        if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_cut_off(cx) {
+        if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_in_minority(cx) {
             self.until = now;
-            return self.sleep(cx, now);
+            return self.sleep_until(cx, now);
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
-        let is_watched = self.watches.meets(&majority);
+        let is_watched = self.watches.meets_quorum(&majority);
         // No notification comes for a change in another site, or for a step of the clock towards an expiry.
         let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
         if !is_watched || is_remote || wake < self.until {
-            return self.sleep(cx, now);
+            return self.sleep_until(cx, now);
         }
-        let owners = cx.by_speed(&cx.cluster.serving_owners(&self.record_key));
-        self.ask(cx, owners, WatchRequest::Renew);
+        let owners = cx.reachable_by_latency(&cx.cluster.serving_owners(&self.record_key));
+        self.send_watch_requests(cx, owners, WatchRequest::Renew);
         self.wait()
     }
 
     /// Asks the owners to watch, or to go on with it, and plans the next renewal.
-    fn ask(
+    fn send_watch_requests(
         &mut self,
         cx: &mut Cx<'_>,
         owners: impl IntoIterator<Item = NodeId>,
@@ -229,11 +229,11 @@ impl WaitOp {
         self.watches.ask_all(cx, owners, &request(interest));
     }
 
-    fn take_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        if self.watches.owns(reply.id) && is_notification(&reply) {
-            return self.notified(cx);
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        if self.watches.is_current_rpc(reply.id) && is_notification(&reply) {
+            return self.on_change_notified(cx);
         }
-        self.watches.collect(cx, reply);
+        self.watches.record_reply(cx, reply);
         if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
         }
@@ -244,13 +244,13 @@ impl WaitOp {
                 .missing(has_confirmed)
                 .all(|node| !cx.cluster.reaches(node));
         if is_enough {
-            self.read(cx)
+            self.begin_read(cx)
         } else {
             self.wait()
         }
     }
 
-    fn read(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn begin_read(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.step = WaitStep::Reading;
         self.examined = 0;
         self.soft_deadline = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
@@ -265,11 +265,13 @@ impl WaitOp {
             bytes: 0,
         };
         let read = match &self.watched {
-            Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
+            Watched::Key { get, .. } => get::validate_and_start(cx, origin, get, self.deadline),
             Watched::Items { query, .. } => {
                 let handle = cx.out.new_handle();
                 let op = match short {
-                    Some(page) => QueryOp::resume(cx, handle, origin, query, page, self.deadline),
+                    Some(page) => {
+                        QueryOp::resume_short_page(cx, handle, origin, query, page, self.deadline)
+                    }
                     None => QueryOp::start(cx, handle, origin, query, self.deadline),
                 };
                 op.map(|op| cx.spawn(handle, op))
@@ -282,7 +284,11 @@ impl WaitOp {
     }
 
     /// Returns the values in an answer, if it is what the caller has seen.
-    fn unchanged<'a>(&self, cx: &Cx<'_>, answer: &'a Response) -> Option<Vec<&'a Version>> {
+    fn values_if_unchanged<'a>(
+        &self,
+        cx: &Cx<'_>,
+        answer: &'a Response,
+    ) -> Option<Vec<&'a Version>> {
         if let (Response::Found(page), Watched::Items { unless, .. }) = (answer, &self.watched) {
             return (page.digest == *unless)
                 .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
@@ -300,20 +306,20 @@ impl WaitOp {
                 let context = got
                     .context
                     .as_ref()
-                    .map(|sealed| open(cx, &self.record_key, sealed));
+                    .map(|sealed| decode_context(cx, &self.record_key, sealed));
                 context.transpose().ok()?.unwrap_or_default().shown == known.shown
             }
         };
         is_same.then(|| got.siblings.iter().collect())
     }
 
-    fn take_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> Flow {
+    fn on_query_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> Flow {
         self.examined = self.examined.saturating_add(page.examined);
         page.examined = self.examined;
-        let is_part =
-            matches!(&self.watched, Watched::Items { query, .. } if is_short(query, &page));
+        let is_part = matches!(&self.watched, Watched::Items { query, .. }
+            if is_page_underfilled(query, &page));
         if !is_part {
-            self.take_answer(cx, Response::Found(page))
+            self.finish_if_changed(cx, Response::Found(page))
         } else if cx.now.mono < self.soft_deadline {
             self.spawn_read(cx, Some(page))
         } else {
@@ -322,8 +328,8 @@ impl WaitOp {
         }
     }
 
-    fn take_answer(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
-        let Some(values) = self.unchanged(cx, &answer) else {
+    fn finish_if_changed(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
+        let Some(values) = self.values_if_unchanged(cx, &answer) else {
             return self.end(cx, answer);
         };
         let expires_at_ms = values
@@ -339,13 +345,13 @@ impl WaitOp {
         } else {
             self.earliest.max(cx.now.mono + left)
         };
-        self.sleep(cx, wake)
+        self.sleep_until(cx, wake)
     }
 
     /// Begins again at `wake`, unless the waiting has ended by then.
-    fn sleep(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+    fn sleep_until(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         if self.until <= cx.now.mono {
-            if self.waits && self.is_cut_off(cx) {
+            if self.waits && self.is_in_minority(cx) {
                 let message = format!(
                     "{} reaches too few replicas of key {} to hear of its changes. {}",
                     cx.cluster.name(cx.cluster.me),
@@ -360,13 +366,13 @@ impl WaitOp {
         cx.wakeups.release(self.handle);
         self.step = WaitStep::Sleeping(wake.min(self.until));
         if wake <= cx.now.mono {
-            self.watch(cx);
+            self.register_watches(cx);
         }
         self.wait()
     }
 
     /// True if most owners are out of reach. With exactly half, the side with most members goes on.
-    fn is_cut_off(&self, cx: &Cx<'_>) -> bool {
+    fn is_in_minority(&self, cx: &Cx<'_>) -> bool {
         let needed = if cx.cluster.reaches_majority() {
             Threshold::Half
         } else {
@@ -376,10 +382,10 @@ impl WaitOp {
         !quorum.is_met(|node| cx.cluster.reaches(node))
     }
 
-    fn notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
         match self.step {
-            WaitStep::Sleeping(_) => self.sleep(cx, self.earliest),
+            WaitStep::Sleeping(_) => self.sleep_until(cx, self.earliest),
             WaitStep::Queued(_) | WaitStep::Watching(_) | WaitStep::Reading => self.wait(),
         }
     }
@@ -389,16 +395,16 @@ impl WaitOp {
         cx.finish(self.origin, response)
     }
 
-    fn time_out(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         match self.step {
             WaitStep::Queued(_) => {
-                let error = queued_too_long(cx);
+                let error = report_permit_timeout(cx);
                 self.end(cx, Response::Error(error))
             }
-            WaitStep::Watching(_) => self.read(cx),
-            WaitStep::Reading => self.end(cx, Response::Error(cancelled())),
-            WaitStep::Sleeping(wake) if cx.now.mono < wake => self.renew(cx, wake),
-            WaitStep::Sleeping(wake) => self.sleep(cx, wake),
+            WaitStep::Watching(_) => self.begin_read(cx),
+            WaitStep::Reading => self.end(cx, Response::Error(cancelled_error())),
+            WaitStep::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
+            WaitStep::Sleeping(wake) => self.sleep_until(cx, wake),
         }
     }
 }
@@ -406,20 +412,20 @@ impl WaitOp {
 impl Operation for WaitOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => self.take_reply(cx, reply),
+            Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Notice(Notice::Answered(_, answer)) => {
                 if let Response::Found(page) = *answer {
-                    return self.take_page(cx, page);
+                    return self.on_query_page(cx, page);
                 }
-                self.take_answer(cx, *answer)
+                self.finish_if_changed(cx, *answer)
             }
             Input::Notice(Notice::Permit) if matches!(self.step, WaitStep::Queued(_)) => {
-                self.watch(cx);
+                self.register_watches(cx);
                 self.wait()
             }
-            Input::Timeout => self.time_out(cx),
-            Input::Replan => self.notified(cx),
-            Input::Cancel => self.end(cx, Response::Error(cancelled())),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Replan => self.on_change_notified(cx),
+            Input::Cancel => self.end(cx, Response::Error(cancelled_error())),
             Input::Notice(_) | Input::Refresh => self.wait(),
         }
     }

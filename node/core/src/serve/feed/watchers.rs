@@ -100,7 +100,7 @@ impl Watchers {
     }
 
     /// Begins or renews a watch, and replies.
-    pub(crate) fn serve(
+    pub(crate) fn on_watch_request(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -149,9 +149,9 @@ impl Watchers {
     }
 
     /// Notifies the watchers of a record that the store has written.
-    pub(crate) fn changed(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
+    pub(crate) fn notify_of_change(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
         let record = &change.location.key;
-        let mut watchers = self.of(record).peekable();
+        let mut watchers = self.watching_record(record).peekable();
         if watchers.peek().is_none()
             || state_digest(record, change.old.version_set())
                 == state_digest(record, change.new.version_set())
@@ -167,8 +167,8 @@ impl Watchers {
     }
 
     /// Returns the watchers of a record. It also visits ranges that end less than their width before it.
-    fn of(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
-        let ranges = self.widths(record.bucket).flat_map(move |width| {
+    fn watching_record(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
+        let ranges = self.range_widths(record.bucket).flat_map(move |width| {
             [None, Some(item_hash(record))].map(|item| {
                 let start = WatcherKey {
                     item,
@@ -192,7 +192,7 @@ impl Watchers {
     }
 
     /// Returns the distinct widths of a bucket's watchers.
-    fn widths(&self, bucket: BucketId) -> impl Iterator<Item = u64> {
+    fn range_widths(&self, bucket: BucketId) -> impl Iterator<Item = u64> {
         let at_least = move |width| {
             let (key, _) = self.all.range(WatcherKey::lowest(bucket, width)..).next()?;
             (key.bucket == bucket).then_some(key.width)
@@ -241,8 +241,8 @@ mod tests {
                 RpcId(last),
             );
         }
-        assert_eq!(watchers.widths(BUCKET).count(), 13);
-        assert_eq!(watchers.of(&record(4_090, 0)).count(), 6);
+        assert_eq!(watchers.range_widths(BUCKET).count(), 13);
+        assert_eq!(watchers.watching_record(&record(4_090, 0)).count(), 6);
     }
 
     #[test]
@@ -257,9 +257,13 @@ mod tests {
         {
             watchers.insert(Instant::START, key, RpcId(0));
         }
-        assert_eq!(watchers.widths(BUCKET).count(), 3);
-        assert_eq!(watchers.widths(BucketId(0)).count(), 0);
-        let visited = |token| watchers.of(&record(token, 7)).collect::<Vec<_>>();
+        assert_eq!(watchers.range_widths(BUCKET).count(), 3);
+        assert_eq!(watchers.range_widths(BucketId(0)).count(), 0);
+        let visited = |token| {
+            watchers
+                .watching_record(&record(token, 7))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(visited(50), [collection(50), item(7), part(5), feed]);
         assert_eq!(visited(59), [collection(59), part(5), feed]);
         assert_eq!(visited(u64::MAX), [feed]);

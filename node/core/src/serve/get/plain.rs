@@ -42,9 +42,9 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled},
+        operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled_error},
     },
-    serve::version,
+    serve::to_client_version,
     storage::{RecordKey, feed::state_digest, identity::state::Lifecycle},
 };
 
@@ -103,7 +103,7 @@ pub(crate) struct ReadOp {
     /// of them. During a ring change, a client's read needs them in both rings.
     repair_quorum: Quorum,
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
-    /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
+    /// asked for hints, and replicas whose data is not trusted yet (see `try_count_as_fallback`).
     fallbacks: Vec<NodeId>,
     calls: Gather<ReadCall, Answer>,
     /// The hedges that were due up to this instant have been handled.
@@ -138,7 +138,7 @@ pub(crate) struct ReadOp {
 impl ReadOp {
     /// Starts to recover the local damaged record from all other replicas. None if there are no
     /// others, or not all of them are within reach.
-    pub(crate) fn recovery(
+    pub(crate) fn start_recovery(
         cx: &mut Cx<'_>,
         handle: OpHandle,
         record_key: RecordKey,
@@ -193,15 +193,15 @@ impl ReadOp {
             own_repairs: 0,
             outdated_repairs: 0,
         };
-        op.damage = cx.replica.damage(&op.record_key);
+        op.damage = cx.replica.damage_id(&op.record_key);
         op.own_suspect = op.is_recovery();
         op.known = cx
             .replica
-            .known(&op.record_key)
+            .cached_record_for_read(&op.record_key)
             .filter(|_| !op.is_recovery());
-        cx.peers.hedging.read();
-        if !op.ask_first(cx) {
-            return Err(cx.cluster.unavailable(
+        cx.peers.hedging.record_read();
+        if !op.ask_initial_quorum(cx) {
+            return Err(cx.cluster.unavailable_error(
                 op.record_key.bucket,
                 "r",
                 op.quorum.needed(),
@@ -213,7 +213,7 @@ impl ReadOp {
     }
 
     /// Asks as many nodes as the quorum needs. False if too few are within reach.
-    fn ask_first(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn ask_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
         let reaches = |node| cx.cluster.reaches(node);
         let lacking = self.quorum.lacking(reaches);
         self.fallbacks.clear();
@@ -230,7 +230,7 @@ impl ReadOp {
             self.fallbacks = fallbacks;
         }
         self.repair_quorum = self.current_repair_quorum(cx);
-        let mut order = cx.by_speed(self.quorum.owners());
+        let mut order = cx.reachable_by_latency(self.quorum.owners());
         order.sort_by_key(|node| !self.notifiers().contains(node));
         let mut order = self.quorum.first_enough(order);
         let others: Nodes = self
@@ -296,7 +296,7 @@ impl ReadOp {
     /// Asks a node for its record. Large values are left out unless `full` is set.
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let sent = cx.now.mono;
-        let hedge = self.hedge_at(cx, node);
+        let hedge = self.hedge_deadline(cx, node);
         self.retry_at = sent + cx.rpc_timeout(node);
         self.wake = hedge
             .map_or(self.retry_at, |at| at.min(self.retry_at))
@@ -315,7 +315,7 @@ impl ReadOp {
         } else if node == cx.cluster.me {
             // A job returns the decoded record, which a message to this node would not.
             cx.submit(self.handle, &self.record_key, Job::Read);
-            self.calls.expect(cx, node, call);
+            self.calls.mark_pending(cx, node, call);
         } else {
             call.fetch.known = self.known.as_deref().map(Stored::fingerprint);
             cx.peers.record_request(node, sent);
@@ -333,14 +333,14 @@ impl ReadOp {
     ) -> Flow {
         if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
             (&mut self.reader, &copy)
-            && let Err(error) = cx.hold_for(origin, stored)
+            && let Err(error) = cx.reserve_record_memory(origin, stored)
         {
             return self.end(cx, Err(error));
         }
-        let counts = counts || self.take_as_fallback(cx, node);
+        let counts = counts || self.try_count_as_fallback(cx, node);
         self.calls.record(node, Answer::Copy { copy, counts });
         match self.phase {
-            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
         }
     }
@@ -349,7 +349,7 @@ impl ReadOp {
     fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         self.calls.record(node, Answer::Failed);
         match self.phase {
-            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => {
                 self.ask_another_replica(cx);
                 self.wait()
@@ -358,7 +358,7 @@ impl ReadOp {
     }
 
     /// True if `node` has sent an answer that counts towards the quorum.
-    fn counts(&self, node: NodeId) -> bool {
+    fn counts_for_quorum(&self, node: NodeId) -> bool {
         matches!(
             self.calls.answer(node),
             Some(Answer::Copy { counts: true, .. })
@@ -367,25 +367,28 @@ impl ReadOp {
 
     /// True if the answer of `node` counts towards the quorum as an owner's, and not only as a fallback's.
     fn counts_as_replica(&self, node: NodeId) -> bool {
-        self.counts(node) && !self.fallbacks.contains(&node)
+        self.counts_for_quorum(node) && !self.fallbacks.contains(&node)
     }
 
     /// Returns the number of answers that count towards the quorum.
-    fn counted(&self) -> usize {
-        self.calls.asked().filter(|node| self.counts(*node)).count()
+    fn quorum_answer_count(&self) -> usize {
+        self.calls
+            .asked()
+            .filter(|node| self.counts_for_quorum(*node))
+            .count()
     }
 
     /// Returns the number of answers from fallbacks that count towards the quorum.
-    fn fallbacks_answered(&self) -> usize {
+    fn fallback_answer_count(&self) -> usize {
         self.fallbacks
             .iter()
-            .filter(|node| self.counts(**node))
+            .filter(|node| self.counts_for_quorum(**node))
             .count()
     }
 
     /// Returns the number of answers from replicas that count towards the quorum.
-    fn replicas_answered(&self) -> usize {
-        self.counted() - self.fallbacks_answered()
+    fn replica_answer_count(&self) -> usize {
+        self.quorum_answer_count() - self.fallback_answer_count()
     }
 
     /// Returns the copies that the nodes have sent.
@@ -395,8 +398,8 @@ impl ReadOp {
     }
 
     /// Returns the versions and clocks of those copies.
-    fn outlines(&self) -> impl Iterator<Item = &VersionSet> {
-        self.copies().filter_map(|(_, copy)| copy.outline())
+    fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
+        self.copies().filter_map(|(_, copy)| copy.version_set())
     }
 
     fn has_failed(&self, node: NodeId) -> bool {
@@ -405,13 +408,13 @@ impl ReadOp {
 
     /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
     /// replies.
-    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let lacking = self.lacking(cx);
+    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let lacking = self.answers_still_needed(cx);
         if lacking > 0 {
             let expected = self
                 .calls
                 .pending()
-                .filter(|node| !self.is_away(cx, *node))
+                .filter(|node| !self.is_unavailable(cx, *node))
                 .count();
             if expected < lacking && !self.ask_another(cx) && self.calls.is_complete() {
                 return self.fail_without_quorum(cx);
@@ -432,7 +435,10 @@ impl ReadOp {
         if let Some(flow) = self.ensure_session_covered(cx) {
             return flow;
         }
-        if let Some(agreed) = self.agreed().filter(|_| !self.repair_quorum.is_joint()) {
+        if let Some(agreed) = self
+            .unanimous_record()
+            .filter(|_| !self.repair_quorum.is_joint())
+        {
             return self.end(cx, Ok(&agreed.record.version_set));
         }
         match self.merge_answers(cx) {
@@ -451,7 +457,7 @@ impl ReadOp {
     }
 
     /// Returns the versions of the key that the client's session has already seen.
-    const fn seen(&self) -> Option<&Clock> {
+    const fn session_clock(&self) -> Option<&Clock> {
         match &self.reader {
             ReadFor::Client { seen, .. } => Some(seen),
             ReadFor::Inner(_) | ReadFor::Recovery => None,
@@ -465,10 +471,13 @@ impl ReadOp {
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
     /// its tombstone was collected; or the missing clock entries were compacted or folded away.
     fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
-        let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
+        let seen = self
+            .session_clock()
+            .filter(|seen| !seen.is_empty())?
+            .clone();
         let mut found = Clock::new();
         let mut is_folded = false;
-        for outline in self.outlines() {
+        for outline in self.fetched_version_sets() {
             found.join(outline.clock());
             is_folded |= outline.rules().may_have_dropped_nodes();
         }
@@ -477,9 +486,9 @@ impl ReadOp {
         }
         while self.ask_another(cx) {}
         let owners = cx.cluster.owners(&self.record_key);
-        for node in cx.by_speed(&owners) {
+        for node in cx.reachable_by_latency(&owners) {
             if !self.calls.is_asked(node) {
-                self.ask(cx, node, !self.has_full());
+                self.ask(cx, node, !self.has_full_record());
             }
         }
         if !self.calls.is_complete() {
@@ -493,16 +502,16 @@ impl ReadOp {
         if all && (found.is_empty() || seen.iter().all(later)) {
             return None;
         }
-        Some(self.stale(cx))
+        Some(self.fail_behind_session(cx))
     }
 
-    fn stale(&self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
         let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
         let silent = owners.missing(|node| self.has_answered(node));
         let message = format!(
             "{} of {} replicas of key {} answered, and none has all that this session has seen \
              (no answer from: {}). Try again when they are back",
-            self.counted(),
+            self.quorum_answer_count(),
             owners.owners().len(),
             &self.record_key,
             cx.cluster.names(silent).join(", "),
@@ -518,13 +527,13 @@ impl ReadOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
-        cx.repairs.stop_waiting(&self.record_key, self.handle);
+        cx.repairs.remove_waiter(&self.record_key, self.handle);
         self.outdated_repairs = self.own_repairs;
         self.calls.restart();
         self.phase = ReadPhase::Gathering;
         self.own_suspect = self.is_recovery();
-        self.damage = cx.replica.damage(&self.record_key);
-        if !self.ask_first(cx) {
+        self.damage = cx.replica.damage_id(&self.record_key);
+        if !self.ask_initial_quorum(cx) {
             return self.fail_without_quorum(cx);
         }
         self.wait()
@@ -533,22 +542,25 @@ impl ReadOp {
     /// Fails the read because too few nodes have answered or were repaired.
     fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &self.phase {
-            let error = self.repair_failed(cx, refusals);
+            let error = self.repair_timeout_error(cx, refusals);
             return self.end(cx, Err(error));
         }
-        if self.lacking(cx) == 0 {
+        if self.answers_still_needed(cx) == 0 {
             // A quorum has answered, but lacks versions that the client has seen.
-            return self.stale(cx);
+            return self.fail_behind_session(cx);
         }
-        if self.fallbacks_answered() > 0 && self.knows_nothing() {
-            return self.end(cx, Err(self.cannot_know(cx)));
+        if self.fallback_answer_count() > 0 && self.is_inconclusive() {
+            return self.end(cx, Err(self.inconclusive_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.is_asked(*node) || !cx.cluster.reaches(*node);
-        let others = self.quorum.missing(|node| self.counts(node)).filter(failed);
+        let others = self
+            .quorum
+            .missing(|node| self.counts_for_quorum(node))
+            .filter(failed);
         let message = format!(
             "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
              Try again, or ask for fewer with a lower r",
-            self.replicas_answered(),
+            self.replica_answer_count(),
             self.quorum.owners().len(),
             &self.record_key,
             self.quorum.needed(),
@@ -562,8 +574,8 @@ impl ReadOp {
         // alone cannot prove that the key has no value.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
-        if self.needs_a_value() && result.as_ref().is_ok_and(is_empty) {
-            result = Err(self.cannot_know(cx));
+        if self.cannot_prove_absence() && result.as_ref().is_ok_and(is_empty) {
+            result = Err(self.inconclusive_error(cx));
         }
         match &self.reader {
             ReadFor::Recovery => {}
@@ -575,31 +587,31 @@ impl ReadOp {
                 cx.out.notify(*parent, Notice::Read(outcome));
             }
             ReadFor::Client { origin, .. } => {
-                let reply = result.and_then(|merged| self.reply(cx, merged));
+                let reply = result.and_then(|merged| self.build_reply(cx, merged));
                 cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
         }
         Flow::Over
     }
 
-    fn reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
+    fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // No clock hides a value from a feed. Its removal is a change of its own.
         let now_ms = if self.notifiers().is_empty() {
-            cx.time_for(merged).ok_or_else(unknown_time_error)?
+            cx.time_for_expiry(merged).ok_or_else(unknown_time_error)?
         } else {
             0
         };
         Ok(GetReply {
             digest: feed_digest(self.notifiers(), &self.record_key, merged),
             asked: u8::try_from(self.calls.asked().count()).unwrap_or(u8::MAX),
-            answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
-            fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
-            ..got_at(cx, &self.record_key, merged, now_ms)
+            answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
+            fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
+            ..to_get_reply_at(cx, &self.record_key, merged, now_ms)
         })
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have collected.
@@ -608,7 +620,7 @@ impl ReadOp {
                 let me = cx.cluster.me;
                 let alone =
                     cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
-                let counts = cx.replica.counts() || alone;
+                let counts = cx.replica.counts_for_reads() || alone;
                 match held {
                     Held::Absent => self.record_copy(cx, me, FetchedCopy::Nothing, counts),
                     Held::Present(stored) => {
@@ -624,21 +636,23 @@ impl ReadOp {
             }
             Done::Refused(refusal) => match self.phase {
                 ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
-                ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
+                ReadPhase::Repairing { .. } => {
+                    self.on_repair_refused(cx, cx.cluster.me, refusal.name())
+                }
             },
-            Done::Stored { .. } => self.repaired_here(cx),
+            Done::Stored { .. } => self.on_local_repair_done(cx),
             Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => self.wait(),
         }
     }
 
     /// Handles the client's cancellation.
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        cx.replica.withdraw(&self.record_key, self.handle);
-        self.end(cx, Err(cancelled()))
+        cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
+        self.end(cx, Err(cancelled_error()))
     }
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let quorum =
             cx.cluster
                 .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
@@ -652,12 +666,16 @@ impl ReadOp {
 }
 
 /// Returns what a client sees of a state that is not strong.
-pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Result<GetReply, ErrorBody> {
-    Ok(got_at(
+pub(crate) fn to_get_reply(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Result<GetReply, ErrorBody> {
+    Ok(to_get_reply_at(
         cx,
         key,
         state,
-        cx.time_for(state).ok_or_else(unknown_time_error)?,
+        cx.time_for_expiry(state).ok_or_else(unknown_time_error)?,
     ))
 }
 
@@ -673,7 +691,7 @@ pub(crate) fn feed_digest(
         .filter(|digest| *digest != 0)
 }
 
-fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
+fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
     let state = state.at(now_ms);
     let live = state.shown_values(now_ms);
     let cluster = cx.cluster;
@@ -684,7 +702,7 @@ fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetR
     };
     GetReply {
         siblings: live
-            .map(|(dot, sibling)| version(dot, sibling, true))
+            .map(|(dot, sibling)| to_client_version(dot, sibling, true))
             .collect(),
         context: (!state.clock().is_empty()).then(seal),
         ..GetReply::default()
@@ -695,15 +713,15 @@ impl Operation for ReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::Local(done)) => self.on_local_result(cx, done),
             Input::Notice(Notice::Repaired(Repaired { replica, refusal })) => match refusal {
-                None => self.repaired(cx, replica),
-                Some(why) => self.not_repaired(cx, replica, why),
+                None => self.on_repair_done(cx, replica),
+                Some(why) => self.on_repair_refused(cx, replica, why),
             },
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => self.on_cancel(cx),
-            Input::Replan => self.replan(cx),
+            Input::Replan => self.on_config_changed(cx),
             Input::Refresh => self.restart(cx),
         }
     }

@@ -7,7 +7,7 @@ use crate::{cluster::hybrid_clock, replica::Refusal, runtime::context::Cx};
 
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
-    pub(super) fn timed_out(&self, cx: &Cx<'_>) -> ErrorBody {
+    pub(super) fn unknown_outcome_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = &self.write.record_key;
         let troubles = self.waiting.iter().map(|(node, copy)| {
             let why = copy.limit.map_or("silent", Limit::as_str);
@@ -34,7 +34,7 @@ impl WriteOp {
     }
 
     /// Returns the error for a deadline that passed before a version was created.
-    pub(super) fn timed_out_unapplied(&self) -> ErrorBody {
+    pub(super) fn unapplied_timeout_error(&self) -> ErrorBody {
         let key = &self.write.record_key;
         let message = match self.phase {
             WritePhase::Reading(_) => format!("too few replicas of key {key} answered in time"),
@@ -47,11 +47,11 @@ impl WriteOp {
     }
 
     /// Returns the error for a version that the local replica refused to create.
-    pub(super) fn refused(&self, cx: &Cx<'_>, refusal: &Refusal) -> ErrorBody {
+    pub(super) fn refusal_error(&self, cx: &Cx<'_>, refusal: &Refusal) -> ErrorBody {
         let key = &self.write.record_key;
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
-                let message = hybrid_clock::explain(*limit).map_or_else(
+                let message = hybrid_clock::explain_clock_limit(*limit).map_or_else(
                     || format!("limit {limit} is reached; nothing was applied, try later"),
                     |why| format!("{why}; nothing was applied, try later"),
                 );

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Fails if the nodes within reach cannot make up the quorum of a write.
-pub(super) fn check_reach(
+pub(super) fn check_quorum_reachable(
     cx: &Cx<'_>,
     write: &EventualWrite,
     quorum: &Quorum,
@@ -56,11 +56,11 @@ pub(super) fn check_reach(
     let option = if short.of_primaries { "pw" } else { "w" };
     Err(cx
         .cluster
-        .unavailable(write.record_key.bucket, option, short.needed, short.owners))
+        .unavailable_error(write.record_key.bucket, option, short.needed, short.owners))
 }
 
 /// Returns the message that asks a fallback to keep a record for `owner`.
-pub(super) fn store_hint(
+pub(super) fn store_hint_message(
     cx: &Cx<'_>,
     record_key: &RecordKey,
     id: RpcId,
@@ -82,12 +82,12 @@ impl WriteOp {
     /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
     pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
-            self.use_fallback(cx, owner);
+            self.ask_next_fallback(cx, owner);
         }
     }
 
     /// Asks the next free fallback to store a hint for this replica.
-    fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    fn ask_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let fallbacks = cx
             .cluster
             .fallbacks_in_reach(&self.write.record_key, &[owner]);
@@ -100,22 +100,22 @@ impl WriteOp {
     fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
         cx.out.event(Event::FallbackUsed { owner, holder });
         self.fallbacks.insert(holder, owner);
-        self.expect(cx, holder);
-        self.send(cx, holder);
+        self.await_ack(cx, holder);
+        self.send_record(cx, holder);
     }
 
     /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
-    pub(super) fn fallback_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
+    pub(super) fn on_hint_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.waiting.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
-            && !self.is_kept(owner)
+            && !self.has_hint_for(owner)
         {
-            self.use_fallback(cx, owner);
+            self.ask_next_fallback(cx, owner);
         }
     }
 
     /// Asks fallbacks in place of nodes that have been silent for too long.
-    pub(super) fn time_out_silent(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn replace_silent_nodes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut silent = Vec::new();
         for (node, copy) in &mut self.waiting {
@@ -124,14 +124,14 @@ impl WriteOp {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.has_reached(&self.quorum.without_primaries()) {
+        if self.meets_quorum(&self.quorum.without_primaries()) {
             return;
         }
         for node in silent {
             match self.fallbacks.get(&node).copied() {
                 None => self.ensure_fallback(cx, node),
-                Some(owner) if self.stored.contains(&owner) || self.is_kept(owner) => {}
-                Some(owner) => self.use_fallback(cx, owner),
+                Some(owner) if self.stored.contains(&owner) || self.has_hint_for(owner) => {}
+                Some(owner) => self.ask_next_fallback(cx, owner),
             }
         }
         self.reuse_fallback(cx);
@@ -160,7 +160,7 @@ impl WriteOp {
         let lacking = self.waiting.iter().find(|(node, copy)| {
             let is_silent = self.quorum.has_voter(**node) && copy.limit.is_none();
             let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
-            is_silent && is_near && !awaited.contains(node) && !self.is_kept(**node)
+            is_silent && is_near && !awaited.contains(node) && !self.has_hint_for(**node)
         });
         let Some((&owner, _)) = lacking else {
             return;
@@ -169,7 +169,7 @@ impl WriteOp {
         // does not count for the second. The pending copies are resent with the new id.
         self.rpc = self.rpc.next_round();
         for node in self.waiting.keys() {
-            self.send(cx, *node);
+            self.send_record(cx, *node);
         }
         self.hinted.remove(&holder);
         self.durable.remove(&holder);
@@ -179,7 +179,7 @@ impl WriteOp {
     /// After a ring change, stops counting a fallback node if its hint is for a former owner, if it is
     /// now an owner itself, or if it may have lost its hints. Also forgets fallbacks that have not
     /// answered yet, so that they are asked again with the new message id.
-    pub(super) fn forget_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
+    pub(super) fn drop_outdated_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
         let useful = |holder: &NodeId, owner: &mut NodeId| {
             let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);
             let keeps = *holder == cx.cluster.me || has_hint;
@@ -195,19 +195,19 @@ impl WriteOp {
     }
 
     /// Returns the owners for which a fallback has the hint on disk.
-    fn kept(&self) -> impl Iterator<Item = NodeId> + '_ {
+    fn hinted_owners(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.hinted
             .iter()
             .filter_map(|holder| self.fallbacks.get(holder).copied())
     }
 
-    fn is_kept(&self, owner: NodeId) -> bool {
-        self.kept().any(|kept| kept == owner)
+    fn has_hint_for(&self, owner: NodeId) -> bool {
+        self.hinted_owners().any(|kept| kept == owner)
     }
 
     /// True if the copies and hints that were acknowledged so far meet `quorum`.
-    pub(super) fn has_reached(&self, quorum: &Quorum) -> bool {
-        let kept: Nodes = self.kept().collect();
+    pub(super) fn meets_quorum(&self, quorum: &Quorum) -> bool {
+        let kept: Nodes = self.hinted_owners().collect();
         quorum.is_met_with(
             |node| self.stored.contains(&node),
             SloppyFallbacks::For(&kept),

@@ -24,7 +24,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags, cancelled},
+        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags, cancelled_error},
     },
     serve::put::timing::LATE_MS,
     storage::{RecordKey, gc_epochs::slot_of},
@@ -73,7 +73,7 @@ pub(crate) struct Coordinators {
 
 impl Coordinators {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
-    pub(crate) fn eventual(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
+    pub(crate) fn for_eventual_key(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
         Self {
             owners: cx.cluster.serving_owners(&record_key),
             record_key,
@@ -88,23 +88,23 @@ impl Coordinators {
     }
 
     /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
-    pub(crate) fn before_this_fallback(cx: &Cx<'_>, record_key: RecordKey) -> Self {
+    pub(crate) fn owners_then_this_node(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
             fallbacks: Fallbacks::ThisNode,
-            ..Self::eventual(cx, record_key, false)
+            ..Self::for_eventual_key(cx, record_key, false)
         }
     }
 
     /// Returns the owners of a strong key.
-    pub(crate) fn strong(cx: &Cx<'_>, record_key: RecordKey) -> Self {
+    pub(crate) fn for_strong_key(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
             are_proposers: true,
-            ..Self::eventual(cx, record_key, false)
+            ..Self::for_eventual_key(cx, record_key, false)
         }
     }
 
     /// Makes this node the last choice among the owners.
-    pub(crate) const fn slow_here(mut self) -> Self {
+    pub(crate) const fn with_this_node_last(mut self) -> Self {
         self.is_slow_here = true;
         self
     }
@@ -152,7 +152,7 @@ impl ForwardOp {
             principal: write.principal,
             write: write.request,
             coordinators,
-            next_id: handle.rpc(),
+            next_id: handle.first_rpc_id(),
             attempts: Vec::new(),
             refused: Vec::new(),
             deferred_response: None,
@@ -164,7 +164,7 @@ impl ForwardOp {
     /// Sends the write to the best owner or, if none is within reach, to the first fallback. Fails if no
     /// node can be asked.
     pub(crate) fn start(mut self, cx: &mut Cx<'_>) -> Result<Self, ErrorBody> {
-        if self.next(cx) {
+        if self.try_next_coordinator(cx) {
             return Ok(self);
         }
         let is_full = cx.cluster.host_status.disk_low && self.write.value.is_some();
@@ -175,11 +175,13 @@ impl ForwardOp {
         let Coordinators {
             record_key, owners, ..
         } = &self.coordinators;
-        Err(cx.cluster.unavailable(record_key.bucket, "w", 1, owners))
+        Err(cx
+            .cluster
+            .unavailable_error(record_key.bucket, "w", 1, owners))
     }
 
     /// Ends the calling operation, and forwards `write` in its place. The result goes to `origin`.
-    pub(crate) fn take_over(
+    pub(crate) fn forward_instead(
         cx: &mut Cx<'_>,
         origin: Origin,
         write: ClientWrite,
@@ -196,8 +198,10 @@ impl ForwardOp {
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
     /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
-    pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
-        let node = self.choose(cx).filter(|node| *node == cx.cluster.me)?;
+    pub(crate) fn try_coordinate_locally(&mut self, cx: &Cx<'_>) -> Option<Origin> {
+        let node = self
+            .choose_coordinator(cx)
+            .filter(|node| *node == cx.cluster.me)?;
         let rpc = self.record_attempt(cx, node);
         Some(Origin::Peer { node, rpc })
     }
@@ -214,8 +218,8 @@ impl ForwardOp {
     }
 
     /// Sends the write to the next coordinator. False if there is none.
-    fn next(&mut self, cx: &mut Cx<'_>) -> bool {
-        let Some(node) = self.choose(cx) else {
+    fn try_next_coordinator(&mut self, cx: &mut Cx<'_>) -> bool {
+        let Some(node) = self.choose_coordinator(cx) else {
             return false;
         };
         let id = self.record_attempt(cx, node);
@@ -229,23 +233,23 @@ impl ForwardOp {
             gc_epoch: cx
                 .replica
                 .gc_epochs
-                .of_requests(slot_of(self.coordinators.record_key.token)),
+                .epoch_for_requests(slot_of(self.coordinators.record_key.token)),
         });
         cx.out.send(node, Class::Data, message);
         true
     }
 
     /// Returns the node to ask next: the fastest of those that were asked least often.
-    fn choose(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let has_room = !cx.cluster.host_status.disk_low || self.write.value.is_none();
         let may =
             |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
         let replicas = &self.coordinators.owners;
-        let mut order = cx.by_speed(replicas);
+        let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.are_proposers {
-            order.sort_by_key(|node| self.rank(cx, *node));
+            order.sort_by_key(|node| self.proposer_rank(cx, *node));
             // Only a proposer in the home site has a local majority. That outranks the last proposer.
-            if let Some(home) = cx.cluster.home_site(replicas) {
+            if let Some(home) = cx.cluster.majority_site(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
             }
         }
@@ -275,7 +279,7 @@ impl ForwardOp {
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
     /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
     /// the preference list of its site.
-    fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
+    fn proposer_rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
         let position = self
@@ -293,8 +297,8 @@ impl ForwardOp {
 
     /// True if an owner of a strong key may have refused because it has switched to a ring in which it is no
     /// owner. This node will then soon know the new owners.
-    fn may_have_switched(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        let next_owners = cx.cluster.others(&self.coordinators.record_key);
+    fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let next_owners = cx.cluster.second_ring_owners(&self.coordinators.record_key);
         self.coordinators.are_proposers
             && self.refused.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
@@ -335,7 +339,7 @@ impl ForwardOp {
 
     /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
     /// write. Errors that every coordinator would return stay as they are.
-    fn uncertain(&self, error: ErrorBody) -> ErrorBody {
+    fn to_unknown_outcome(&self, error: ErrorBody) -> ErrorBody {
         let is_definite = matches!(
             error.code,
             ErrorCode::InvalidArgument
@@ -353,18 +357,18 @@ impl ForwardOp {
              have applied it. Retry with the same operation id",
             self.attempts.len(),
         );
-        self.unknown(message)
+        self.unknown_outcome_error(message)
     }
 
     /// True if the write is the proposal of a strong read.
-    const fn serves_read(&self) -> bool {
+    const fn is_for_strong_read(&self) -> bool {
         matches!(self.write.update, Update::Read | Update::Expire)
     }
 
     /// Returns the error for a write that may have been applied. If the operation only serves a
     /// strong read, the error is `unavailable`.
-    fn unknown(&self, message: String) -> ErrorBody {
-        if self.serves_read() {
+    fn unknown_outcome_error(&self, message: String) -> ErrorBody {
+        if self.is_for_strong_read() {
             let key = &self.coordinators.record_key;
             let message = format!("the replicas of key {key} have not agreed in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
@@ -379,7 +383,7 @@ impl ForwardOp {
         }
         match reply.body {
             ReplyBody::Message(Message::Forwarded { id, response }) => {
-                return self.on_forwarded(cx, reply.from, id, response);
+                return self.on_coordinator_response(cx, reply.from, id, response);
             }
             ReplyBody::Message(_) => {}
             ReplyBody::Stale => {
@@ -391,7 +395,7 @@ impl ForwardOp {
         self.wait()
     }
 
-    fn on_forwarded(
+    fn on_coordinator_response(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -400,7 +404,7 @@ impl ForwardOp {
     ) -> Flow {
         let attempt = (id, from);
         if self.coordinators.are_proposers
-            && matches!(&response, Response::Error(error) if is_condition(error.code))
+            && matches!(&response, Response::Error(error) if is_condition_failure(error.code))
         {
             // For a strong key, only a retry stores its failed condition as the operation's outcome. So
             // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
@@ -419,10 +423,10 @@ impl ForwardOp {
             self.attempts.retain(|tried| *tried != attempt);
             self.refused.push(from);
             if self
-                .choose(cx)
+                .choose_coordinator(cx)
                 .is_some_and(|next| self.attempts_at(next) == 0)
             {
-                self.next(cx);
+                self.try_next_coordinator(cx);
                 return self.wait();
             }
             if !self.attempts.is_empty() {
@@ -438,7 +442,7 @@ impl ForwardOp {
             // This owner has given up proposing the write, so ask the next one. If the write has taken
             // effect, that owner recognises it by its operation id.
             self.refused.push(from);
-            if self.next(cx) {
+            if self.try_next_coordinator(cx) {
                 return self.wait();
             }
         }
@@ -448,12 +452,12 @@ impl ForwardOp {
         if let Response::Error(error) = response {
             let doubtful = self.attempts.len() > 1;
             response = Response::Error(if doubtful {
-                self.uncertain(error)
+                self.to_unknown_outcome(error)
             } else {
                 error
             });
         }
-        if matches!(response, Response::Error(_)) && self.may_have_switched(cx, from) {
+        if matches!(response, Response::Error(_)) && self.may_have_newer_ring(cx, from) {
             self.deferred_response = Some(response);
             self.retry_at = cx.now.mono + RING_WAIT;
             return self.wait();
@@ -464,7 +468,7 @@ impl ForwardOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if let Some(response) = self.deferred_response.take() {
-            if now < self.deadline && self.next(cx) {
+            if now < self.deadline && self.try_next_coordinator(cx) {
                 return self.wait();
             }
             return cx.finish(self.origin, response);
@@ -485,16 +489,16 @@ impl ForwardOp {
                  the cause may be other replicas{full}. The write may have been applied. Retry \
                  with the same operation id"
             );
-            return cx.fail(self.origin, self.unknown(message));
+            return cx.fail(self.origin, self.unknown_outcome_error(message));
         }
-        if self.retry_at <= now && !self.next(cx) {
+        if self.retry_at <= now && !self.try_next_coordinator(cx) {
             self.retry_at = self.deadline;
         }
         self.wait()
     }
 
     /// Looks up the owners again after a ring change.
-    fn replan(&mut self, cx: &Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
             let record_key = cx
                 .cluster
@@ -509,7 +513,7 @@ impl ForwardOp {
 }
 
 /// True for the errors with which a strong key refuses an operation because of its state.
-const fn is_condition(code: ErrorCode) -> bool {
+const fn is_condition_failure(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
 }
 
@@ -518,8 +522,8 @@ impl Operation for ForwardOp {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail(self.origin, cancelled()),
-            Input::Replan => self.replan(cx),
+            Input::Cancel => cx.fail(self.origin, cancelled_error()),
+            Input::Replan => self.on_config_changed(cx),
             Input::Notice(_) | Input::Refresh => self.wait(),
         }
     }
@@ -530,7 +534,7 @@ impl Operation for ForwardOp {
 
     fn tags(&self) -> Tags {
         // A write cannot be cancelled, since a coordinator may have applied it.
-        if self.serves_read() {
+        if self.is_for_strong_read() {
             return Tags::cancellable(self.origin);
         }
         Tags {

@@ -37,34 +37,34 @@ impl WriteOp {
         let cluster = cx.cluster;
         let mut owners: Nodes = self.quorum.voters().collect();
         if cluster.has_several_sites() {
-            owners = cluster.holders(&self.write.record_key).into();
+            owners = cluster.owners_in_both_rings(&self.write.record_key).into();
         }
         owners.retain(|node| *node != cluster.me && !self.stored.contains(node));
         let mut remote: BTreeMap<&str, Nodes> = BTreeMap::new();
         for node in owners {
             let is_needed = self.quorum.has_voter(node);
             if is_needed {
-                self.expect(cx, node);
+                self.await_ack(cx, node);
             }
             if cluster.is_in_remote_site(node) {
                 remote.entry(cluster.site_of(node)).or_default().push(node);
             } else {
                 // Send the record even to an owner that seems out of reach, because it may be back. Its
                 // fallback is asked at once, so the write loses no time.
-                self.send_as(cx, node, delta);
+                self.send_record_or_delta(cx, node, delta);
             }
             if is_needed && self.write.sloppy && !cluster.reaches(node) {
                 self.ensure_fallback(cx, node);
             }
         }
         for owners in remote.into_values() {
-            self.relay(cx, owners, delta);
+            self.relay_to_remote_site(cx, owners, delta);
         }
     }
 
     /// Sends one message for the owners of another site. The same one relays all writes of a key while it is
     /// up, so that deltas keep their order.
-    fn relay(&self, cx: &mut Cx<'_>, mut owners: Nodes, delta: Option<&Bytes>) {
+    fn relay_to_remote_site(&self, cx: &mut Cx<'_>, mut owners: Nodes, delta: Option<&Bytes>) {
         let first = owners.iter().position(|node| cx.cluster.reaches(*node));
         let (WritePhase::Replicating { sent, .. }, Some(first)) = (&self.phase, first) else {
             return;
@@ -83,7 +83,7 @@ impl WriteOp {
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
-    pub(super) fn expect(&mut self, cx: &Cx<'_>, node: NodeId) {
+    pub(super) fn await_ack(&mut self, cx: &Cx<'_>, node: NodeId) {
         let wait = cx.rpc_timeout(node);
         let sent = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
@@ -94,18 +94,18 @@ impl WriteOp {
             sent,
             resend,
             fallback_at: self.write.sloppy.then_some(sent + wait.min(share)),
-            after_refusal: Resend::new(AFTER_REFUSAL).at_most(AFTER_REFUSAL_MAX),
+            after_refusal: Resend::new(AFTER_REFUSAL).with_max_pause(AFTER_REFUSAL_MAX),
             limit: None,
         };
         self.waiting.insert(node, copy);
     }
 
-    pub(super) fn send(&self, cx: &mut Cx<'_>, node: NodeId) {
-        self.send_as(cx, node, None);
+    pub(super) fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
+        self.send_record_or_delta(cx, node, None);
     }
 
     /// Sends the record to a node, or to an owner its `delta`.
-    fn send_as(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
+    fn send_record_or_delta(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
         let WritePhase::Replicating { sent, .. } = &self.phase else {
             return;
         };
@@ -115,8 +115,10 @@ impl WriteOp {
         let message = match self.fallbacks.get(&node) {
             None => cx
                 .cluster
-                .replicate(record_key, id, delta.unwrap_or(bytes), *gc_epoch),
-            Some(owner) => fallback::store_hint(cx, record_key, id, *owner, bytes, *gc_epoch),
+                .replicate_message(record_key, id, delta.unwrap_or(bytes), *gc_epoch),
+            Some(owner) => {
+                fallback::store_hint_message(cx, record_key, id, *owner, bytes, *gc_epoch)
+            }
         };
         cx.out.send(node, Class::Data, message);
     }
@@ -129,7 +131,9 @@ impl WriteOp {
             ReplyBody::Message(Message::Replicated { verdict, .. }) => {
                 return self.on_replicated(cx, reply.from, &verdict);
             }
-            ReplyBody::Stale if self.waiting.contains_key(&reply.from) => self.send(cx, reply.from),
+            ReplyBody::Stale if self.waiting.contains_key(&reply.from) => {
+                self.send_record(cx, reply.from);
+            }
             ReplyBody::Message(_) | ReplyBody::Stale => {}
         }
         self.wait()
@@ -139,12 +143,12 @@ impl WriteOp {
         match *verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers.answered(from, cx.now.mono.since(copy.sent));
-                    self.count(from, *verdict == Verdict::Durable);
+                    cx.peers.record_latency(from, cx.now.mono.since(copy.sent));
+                    self.record_ack(from, *verdict == Verdict::Durable);
                 }
             }
             Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
-                self.fallback_refused(cx, from);
+                self.on_hint_refused(cx, from);
             }
             Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
@@ -152,18 +156,18 @@ impl WriteOp {
                     copy.fallback_at = None;
                     copy.limit = Some(limit);
                     copy.resend
-                        .set_due(cx.now.mono + copy.after_refusal.double());
+                        .set_due(cx.now.mono + copy.after_refusal.double_pause());
                 }
             }
             Verdict::Failed(_) => {
                 self.waiting.remove(&from);
             }
         }
-        self.check(cx)
+        self.reply_if_quorum_met(cx)
     }
 
     /// Records an acknowledgement. A duplicate changes nothing.
-    pub(super) fn count(&mut self, node: NodeId, durable: bool) {
+    pub(super) fn record_ack(&mut self, node: NodeId, durable: bool) {
         if self.fallbacks.contains_key(&node) {
             if durable {
                 self.hinted.insert(node);
@@ -186,17 +190,17 @@ impl WriteOp {
             repair_lagging(cx, &self.write.record_key, missing);
         } else if self.waiting.contains_key(&missing.replica) {
             if let Some(latest) = &missing.latest {
-                self.take_latest(cx, latest);
+                self.update_record_to_send(cx, latest);
             }
-            self.send(cx, missing.replica);
+            self.send_record(cx, missing.replica);
         }
         self.wait()
     }
 
     /// Reads the local record again after tombstone GC. The replicas would refuse one that was read before.
-    pub(super) fn refresh(&self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn reread_after_gc(&self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.phase, WritePhase::Replicating { .. }) {
-            cx.submit(self.handle, self.minted_at(), Job::ReadLatest);
+            cx.submit(self.handle, self.local_copy_location(), Job::ReadLatest);
         }
         self.wait()
     }
@@ -206,17 +210,17 @@ impl WriteOp {
     /// quarantine has removed it.
     pub(super) fn on_reread(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
         if let Held::Present(latest) = held
-            && self.take_latest(cx, latest)
+            && self.update_record_to_send(cx, latest)
         {
             for node in self.waiting.keys() {
-                self.send(cx, *node);
+                self.send_record(cx, *node);
             }
         }
         self.wait()
     }
 
     /// Makes the local record, which was read just now, the one to send. False if it lacks the write.
-    fn take_latest(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
+    fn update_record_to_send(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
         let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
             return false;
         };
@@ -247,7 +251,7 @@ impl WriteOp {
             .map(|(node, _)| *node)
             .collect();
         for node in due {
-            self.send(cx, node);
+            self.send_record(cx, node);
             let rpc_timeout = cx.rpc_timeout(node);
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.limit.is_none() {

@@ -58,7 +58,7 @@ pub(crate) struct Timing {
 
 impl Timing {
     /// Returns the times of a write. Fails if its date is in the future, unless a forwarder has checked it.
-    pub(crate) fn of(
+    pub(crate) fn from_request(
         cx: &Cx<'_>,
         bucket: &Bucket,
         write: &WriteRequest,
@@ -69,13 +69,13 @@ impl Timing {
         let time_ms = confirmed_ms.unwrap_or_else(|| cx.guessed_time_ms());
         let named_ms = Some(write.issued_ms).filter(|ms| *ms != 0);
         let id_date_ms = date_in_id(op_id, time_ms);
-        let in_id_ms = id_date_ms.or_else(|| clock_in_id(cx, bucket, op_id));
+        let in_id_ms = id_date_ms.or_else(|| uuid_v7_time_ms(cx, bucket, op_id));
         let latest_ms = named_ms.max(in_id_ms).unwrap_or(0);
         // A node that does not know the cluster's time cannot judge a date.
         let ahead_max_ms = confirmed_ms.map_or(DATE_SPAN_MS, |_| AHEAD_MAX_MS);
         let is_checked = is_forwarded && named_ms.is_some();
         if time_ms + ahead_max_ms < latest_ms && !is_checked {
-            return Err(future_date(latest_ms, time_ms));
+            return Err(future_date_error(latest_ms, time_ms));
         }
         // Nor may it remember the time of a caller's clock that seems fast.
         let is_doubtful =
@@ -118,7 +118,7 @@ impl Timing {
 
     /// Records the write's date in the request, so that each node to which it is forwarded sees the same.
     /// A node that does not know the cluster's time leaves that to the next one.
-    pub(crate) fn date(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
+    pub(crate) fn set_issue_time(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
         if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() {
             request.issued_ms = self.issued_ms;
             request.retry = self.retry;
@@ -126,14 +126,14 @@ impl Timing {
     }
 
     /// Records that the write has waited so long that another coordinator may have applied it.
-    pub(crate) const fn record_delay(&mut self) {
+    pub(crate) const fn mark_as_possible_retry(&mut self) {
         self.retry = true;
         self.keeps_stamp = true;
     }
 }
 
 /// Returns the time in a UUID of version 7, if it can show that a write is new.
-fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
+fn uuid_v7_time_ms(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
     let IdParts::Timed { clock_ms } = IdParts::of(op_id) else {
         return None;
     };
@@ -147,7 +147,7 @@ fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
     credible.contains(&clock_ms).then_some(clock_ms)
 }
 
-fn future_date(date_ms: u64, time_ms: u64) -> ErrorBody {
+fn future_date_error(date_ms: u64, time_ms: u64) -> ErrorBody {
     let message = format!(
         "the operation is dated {} ms ahead of the cluster's time, which is {time_ms} in Unix \
          milliseconds; nothing was applied. Make operation ids with that time, or correct the clock. \

@@ -43,17 +43,17 @@ impl CursorScope<'_> {
     }
 
     /// Returns the position in a cursor. Fails if the cursor is damaged, or of another scope.
-    pub(crate) fn open(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
+    pub(crate) fn decode_cursor(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
         let position = cursor_position(cursor);
         if cursor.ends_with(&self.checksum(&position)) {
             Ok(position)
         } else {
-            Err(self.invalid())
+            Err(self.invalid_cursor_error())
         }
     }
 
     /// Returns the error for a cursor that no node has made for this scope.
-    pub(crate) fn invalid(self) -> ErrorBody {
+    pub(crate) fn invalid_cursor_error(self) -> ErrorBody {
         let other = match self {
             Self::Listing { .. } | Self::AnyListing => {
                 "of another bucket, an earlier one of this name, or another cluster"
@@ -102,19 +102,19 @@ mod tests {
         ];
         for scope in scopes {
             let cursor = scope.seal(b"position");
-            assert_eq!(scope.open(&cursor).unwrap(), "position");
+            assert_eq!(scope.decode_cursor(&cursor).unwrap(), "position");
             assert_eq!(
                 scopes
                     .iter()
-                    .filter(|any| any.open(&cursor).is_ok())
+                    .filter(|any| any.decode_cursor(&cursor).is_ok())
                     .count(),
                 1
             );
             for at in 0..cursor.len() {
                 let mut damaged = cursor.to_vec();
                 damaged[at] ^= 1;
-                assert!(scope.open(&damaged.into()).is_err());
-                assert!(scope.open(&cursor.slice(..at)).is_err());
+                assert!(scope.decode_cursor(&damaged.into()).is_err());
+                assert!(scope.decode_cursor(&cursor.slice(..at)).is_err());
             }
         }
     }

@@ -64,7 +64,7 @@ impl ReadPool {
     ];
 
     /// Returns how many reads may be in progress.
-    pub(crate) const fn max(self, limits: &Limits) -> usize {
+    pub(crate) const fn max_concurrent_reads(self, limits: &Limits) -> usize {
         match self {
             Self::Listings | Self::Transfers => limits.scans_max,
             Self::Queries | Self::Feeds => limits.queries_max,
@@ -91,7 +91,7 @@ pub(super) struct ScanRules {
 }
 
 impl ScanRules {
-    pub(super) fn of(cx: &Cx<'_>, request: &ReadRange) -> Self {
+    pub(super) fn for_request(cx: &Cx<'_>, request: &ReadRange) -> Self {
         let rows = request.limit.clamp(1, KEYS_PAGE_MAX as usize);
         let one_scan = |pool, rows, scan_bytes| Self {
             pool,
@@ -154,7 +154,7 @@ pub(super) fn check_complete(
     let refusal = match &request.kind {
         // These callers want whatever the disk has.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
-        _ if !cx.replica.counts() => Some(PageRefusal::Incomplete),
+        _ if !cx.replica.counts_for_reads() => Some(PageRefusal::Incomplete),
         RangeKind::Keys { .. } | RangeKind::Items { .. } if has_gap(cx, &request.keys.tokens()) => {
             Some(PageRefusal::Gap)
         }
@@ -169,7 +169,7 @@ pub(super) fn check_complete(
             // A consumer that begins, or is told to resync, needs a listing too.
             let follows = log
                 .after
-                .is_some_and(|after| sources.logs.is_whole(log.interest.bucket, after));
+                .is_some_and(|after| sources.logs.is_complete_after(log.interest.bucket, after));
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
             (needs_records && has_gap(cx, &tokens)).then_some(PageRefusal::Gap)
@@ -189,7 +189,7 @@ fn uses_consensus(cx: &Cx<'_>, key: &RecordKey) -> bool {
 }
 
 /// Returns the annex of a page, with the facts that must be older than its rows.
-pub(super) fn annex(
+pub(super) fn page_metadata(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
     request: &ReadRange,
@@ -200,7 +200,11 @@ pub(super) fn annex(
         | RangeKind::Index(_)
         | RangeKind::Quarantine => None,
         // Whatever the rows miss is in the log after this head.
-        RangeKind::Changes(log) => Some(PageAnnex::Log(log_page::at_head(cx, sources.logs, log)?)),
+        RangeKind::Changes(log) => Some(PageAnnex::Log(log_page::empty_at_head(
+            cx,
+            sources.logs,
+            log,
+        )?)),
         RangeKind::Inspection => Some(PageAnnex::Inspection {
             bytes: 0,
             unlisted: None,
@@ -239,7 +243,12 @@ impl<'a> Projection<'a> {
     }
 
     /// Returns the row of a pair; `None` if the page leaves it out.
-    pub(super) fn row(&mut self, cx: &mut Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Row> {
+    pub(super) fn build_row(
+        &mut self,
+        cx: &mut Cx<'_>,
+        store_key: &Bytes,
+        value: &Bytes,
+    ) -> Option<Row> {
         let record_key = || RecordKey::parse(store_key);
         let mut row = Row::default();
         match self.kind {
@@ -253,7 +262,7 @@ impl<'a> Projection<'a> {
                 }
             }
             RangeKind::Items { values, .. } => {
-                row = proven_item(cx, &record_key()?, value).unwrap_or_default();
+                row = trusted_digest_row(cx, &record_key()?, value).unwrap_or_default();
                 if *values && row.digest.is_some() && !row.is_deleted {
                     row.record = value.clone();
                 }
@@ -261,7 +270,7 @@ impl<'a> Projection<'a> {
             RangeKind::Index(_) => {}
             RangeKind::Changes(log) => {
                 let key = record_key().filter(|key| key.bucket == log.interest.bucket)?;
-                let held = cx.replica.decoded(&(&key).into(), value);
+                let held = cx.replica.decode_with_cache(&(&key).into(), value);
                 row.digest = Some(state_digest(&key, held.version_set()));
             }
             RangeKind::Inspection => {
@@ -271,11 +280,11 @@ impl<'a> Projection<'a> {
                 row.is_suspect = matches!(&held, Held::Present(stored) if stored.record.suspect);
                 row.digest = held
                     .version_set()
-                    .map(|state| self.hasher(cx).state(&key, state));
+                    .map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
             RangeKind::Transfer { held } => {
-                let is_held =
-                    !held.is_empty() && held.contains(&self.hasher(cx).stored(store_key, value));
+                let is_held = !held.is_empty()
+                    && held.contains(&self.hasher(cx).hash_stored_bytes(store_key, value));
                 if is_held || !self.may_transfer(cx, &record_key()?, value) {
                     return None;
                 }
@@ -296,7 +305,7 @@ impl<'a> Projection<'a> {
             return false;
         }
         // The range has all buckets, also those that must not leave this site.
-        !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.belongs_to(self.receiver, key)
+        !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.is_owned_by(self.receiver, key)
     }
 
     fn hasher(&mut self, cx: &Cx<'_>) -> &mut Hasher {
@@ -306,15 +315,15 @@ impl<'a> Projection<'a> {
 }
 
 /// Returns a row with the digest of an item; `None` if this copy would not count in a get.
-fn proven_item(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
+fn trusted_digest_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
     let is_strong = uses_consensus(cx, key);
     // A scan sees a write before the node hears that it is complete. Until then, this node answers gets with
     // the older state, so a later get could go back behind this row.
-    if is_strong && cx.replica.is_storing(key) {
+    if is_strong && cx.replica.has_write_in_flight(key) {
         return None;
     }
-    let held = cx.replica.decoded(&key.into(), value);
-    let proves = !held.is_suspect() && (!is_strong || cx.has_accepted(key, &held));
+    let held = cx.replica.decode_with_cache(&key.into(), value);
+    let proves = !held.is_suspect() && (!is_strong || cx.counts_as_accepted(key, &held));
     let state = held.version_set().filter(|_| proves)?;
     Some(Row {
         digest: Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits")),

@@ -34,7 +34,7 @@ use crate::{
         operation::{Flow, Input, Operation},
         resend::Resend,
     },
-    serve::{KEYS_PAGE_MAX, validate::invalid, version},
+    serve::{KEYS_PAGE_MAX, to_client_version, validate::invalid},
     storage::{
         BucketId, RecordKey, format,
         scan::{ScanOrder, StoreRange},
@@ -55,15 +55,17 @@ pub fn listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
 }
 
 /// Returns the position after which a page begins.
-fn open_cursor(seed: u32, bucket: BucketId, cursor: &Bytes) -> Result<RecordKey, ErrorBody> {
+fn decode_cursor(seed: u32, bucket: BucketId, cursor: &Bytes) -> Result<RecordKey, ErrorBody> {
     if cursor.is_empty() {
         return Ok(RecordKey::new(0, bucket, Bytes::new()));
     }
     let scope = CursorScope::Listing { seed, bucket };
     let mut position = scope
-        .open(cursor)
-        .or_else(|_| CursorScope::AnyListing.open(cursor))?;
-    let token = position.try_get_u64().map_err(|_| scope.invalid())?;
+        .decode_cursor(cursor)
+        .or_else(|_| CursorScope::AnyListing.decode_cursor(cursor))?;
+    let token = position
+        .try_get_u64()
+        .map_err(|_| scope.invalid_cursor_error())?;
     Ok(RecordKey::new(token, bucket, position))
 }
 
@@ -107,7 +109,7 @@ impl ListingOp {
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let mut op = Self {
             origin,
-            position: open_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
+            position: decode_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
             request,
             bucket,
             last: 0,
@@ -169,11 +171,11 @@ impl ListingOp {
             let Some(key) = RecordKey::parse(store_key) else {
                 continue;
             };
-            self.take(cx, key, copies, &pages);
+            self.list_key_if_live(cx, key, copies, &pages);
             if self.found.len() >= self.request.limit as usize
                 || self.dead >= cx.limits.query_records_max
             {
-                return self.end(cx, Some(self.cursor(cx)));
+                return self.reply_with_page(cx, Some(self.cursor(cx)));
             }
         }
         self.position = match merged.stop.as_ref().map(RecordKey::parse) {
@@ -182,19 +184,19 @@ impl ListingOp {
                 let message = "a replica has sent a damaged page; list again from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.last == u64::MAX => return self.end(cx, None),
+            None if self.last == u64::MAX => return self.reply_with_page(cx, None),
             None => RecordKey::new(self.last + 1, self.bucket.id, Bytes::new()),
         };
         // Otherwise a bucket with few keys in many partitions could time out on every attempt.
         if self.soft_deadline <= cx.now.mono {
-            return self.end(cx, Some(self.cursor(cx)));
+            return self.reply_with_page(cx, Some(self.cursor(cx)));
         }
         self.begin_round(cx);
         self.wait()
     }
 
     /// Passes a key, and lists it unless it certainly has no value.
-    fn take(
+    fn list_key_if_live(
         &mut self,
         cx: &Cx<'_>,
         key: RecordKey,
@@ -216,14 +218,15 @@ impl ListingOp {
             }
         }
         let is_sound = |node| pages.contains_key(&node) && !damaged.contains(&node);
-        let now_ms = cx.time_for(&merged);
+        let now_ms = cx.time_for_expiry(&merged);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
         let state = merged.at(now_ms.unwrap_or(0));
         let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
         if live.peek().is_some() || !is_sure {
             let (key, sort) = key.parts();
-            let digest =
-                is_sure.then(|| listed_digest(live.map(|(dot, value)| version(dot, value, false))));
+            let digest = is_sure.then(|| {
+                listed_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
+            });
             self.found.push(KeyItem { key, sort, digest });
         } else {
             self.dead += 1;
@@ -235,7 +238,7 @@ impl ListingOp {
         listing_cursor(cx.cluster.ring.seed(), &self.position)
     }
 
-    fn end(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
         let items = std::mem::take(&mut self.found);
         cx.finish(self.origin, Response::Keys(KeysReply { items, cursor }))
     }
@@ -245,7 +248,7 @@ impl ListingOp {
         cx.now.mono < self.deadline && self.quorums.iter().all(|quorum| quorum.is_met(may_answer))
     }
 
-    fn unanswered(&self, cx: &Cx<'_>) -> ErrorBody {
+    fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "too few replicas of bucket {:?} answered in time, r={} needed (no usable answer from {})",
             self.bucket.info.name,
@@ -263,13 +266,17 @@ impl Operation for ListingOp {
                 // A node that refuses counts as silent, and is asked again.
                 if let Some((node, Ok(page))) = self.pages.accept(cx, reply) {
                     self.pages.record(node, page);
-                    if self.quorums.iter().all(|quorum| self.pages.meets(quorum)) {
+                    if self
+                        .quorums
+                        .iter()
+                        .all(|quorum| self.pages.meets_quorum(quorum))
+                    {
                         return self.end_round(cx);
                     }
                 }
             }
             Input::Timeout if self.can_succeed(cx) => self.pages.resend_if_due(cx),
-            Input::Timeout => return cx.fail(self.origin, self.unanswered(cx)),
+            Input::Timeout => return cx.fail(self.origin, self.no_quorum_error(cx)),
             Input::Replan => self.begin_round(cx),
             Input::Notice(_) | Input::Cancel | Input::Refresh => {}
         }

@@ -14,7 +14,7 @@ use crate::{
     serve::{
         KEYS_PAGE_MAX,
         get::{self, plain::ReadRules},
-        validate::{check_sort_key, invalid, locate, not_sorted},
+        validate::{check_sort_key, invalid, resolve_key, unsorted_bucket_error},
     },
     storage::{
         RecordKey, index,
@@ -33,7 +33,7 @@ struct Interval {
 
 impl Interval {
     /// Returns the interval that meets all conditions. `read` turns a bound into a sort key or term.
-    fn of(
+    fn from_conditions(
         range: &Range,
         read: impl Fn(&Bytes) -> Result<Bytes, ErrorBody>,
     ) -> Result<Self, ErrorBody> {
@@ -100,7 +100,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn of(cx: &Cx<'_>, request: &QueryRequest) -> Result<Self, ErrorBody> {
+    pub(super) fn from_request(cx: &Cx<'_>, request: &QueryRequest) -> Result<Self, ErrorBody> {
         let limit = request.limit;
         if limit == 0 || limit > KEYS_PAGE_MAX {
             return Err(invalid(format!(
@@ -109,27 +109,27 @@ impl Plan {
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
         let (source, wanted) = match &request.source {
-            Source::Items(_) if !bucket.info.sorted => return Err(not_sorted(&bucket)),
+            Source::Items(_) if !bucket.info.sorted => return Err(unsorted_bucket_error(&bucket)),
             Source::Items(_) if request.range.skipped => {
                 return Err(invalid(
                     "skipped is for an index; a collection skips nothing",
                 ));
             }
             Source::Items(key) => {
-                let (_, collection) = locate(cx, &request.bucket, key, &[])?;
+                let (_, collection) = resolve_key(cx, &request.bucket, key, &[])?;
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
                     RowSource::Items(collection),
-                    Interval::of(&request.range, read)?,
+                    Interval::from_conditions(&request.range, read)?,
                 )
             }
             Source::Index(name) => {
                 let index = bucket.index(name)?.clone();
-                let wanted = terms(&index, &request.range)?;
+                let wanted = term_interval(&index, &request.range)?;
                 (RowSource::Index(index), wanted)
             }
         };
-        let mut rules = get::rules(cx, &bucket, request.r, None)?;
+        let mut rules = get::read_rules(cx, &bucket, request.r, None)?;
         // Fallbacks have only recent writes, so their answers say nothing about a range.
         rules.sloppy = false;
         let order = if request.reverse {
@@ -137,11 +137,11 @@ impl Plan {
         } else {
             ScanOrder::Ascending
         };
-        let whole = store_keys(&source, &wanted);
+        let whole = store_key_range(&source, &wanted);
         let mut left = whole.clone();
         if !request.cursor.is_empty() {
-            let position = CursorScope::Query(&whole, order).open(&request.cursor)?;
-            left.pass(&[source.prefix(), position].concat().into(), order);
+            let position = CursorScope::Query(&whole, order).decode_cursor(&request.cursor)?;
+            left.advance_past(&[source.prefix(), position].concat().into(), order);
         }
         Ok(Self {
             bucket,
@@ -164,7 +164,7 @@ impl Plan {
     }
 
     /// Returns the request for the next rows. Without `values`, an owner sends only the digests of items.
-    pub(super) fn request(&self, limit: usize, values: bool) -> ReadRange {
+    pub(super) fn next_rows_request(&self, limit: usize, values: bool) -> ReadRange {
         let (kind, fence) = match &self.source {
             RowSource::Items(key) => {
                 let collection = key.clone();
@@ -185,7 +185,7 @@ impl Plan {
     }
 
     /// Fails if the bucket or the index has been dropped since the query began.
-    pub(super) fn check_exists(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
+    pub(super) fn check_not_dropped(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let now = cx.cluster.catalogue.find(&self.bucket.info.name)?;
         let index = self
             .index()
@@ -199,7 +199,7 @@ impl Plan {
     }
 
     /// Returns the cursor for what follows a row.
-    pub(super) fn cursor(&self, store_key: &[u8]) -> Bytes {
+    pub(super) fn cursor_after(&self, store_key: &[u8]) -> Bytes {
         let position = store_key
             .get(self.source.prefix().len()..)
             .unwrap_or_default();
@@ -207,7 +207,7 @@ impl Plan {
     }
 
     /// Returns the record that a row stands for; `None` if the row was not asked for.
-    pub(super) fn record_of(&self, store_key: &Bytes) -> Option<RecordKey> {
+    pub(super) fn record_key_of_row(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
             _ if !self.left.contains(store_key) => None,
             RowSource::Items(_) => RecordKey::parse(store_key),
@@ -216,7 +216,12 @@ impl Plan {
     }
 
     /// Decides whether the record that was read for a row belongs into the page.
-    pub(super) fn judge(&self, store_key: &Bytes, record: &RecordKey, got: &GetReply) -> Verdict {
+    pub(super) fn match_record(
+        &self,
+        store_key: &Bytes,
+        record: &RecordKey,
+        got: &GetReply,
+    ) -> Verdict {
         let Some(index) = self.index() else {
             return if got.siblings.is_empty() {
                 Verdict::Passed
@@ -264,7 +269,7 @@ pub(super) enum Verdict {
     Stale,
 }
 
-fn terms(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
+fn term_interval(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
     let name = &index.name;
     let skipped = Bytes::from_static(index::SKIPPED);
     if range.skipped {
@@ -286,7 +291,7 @@ fn terms(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
             "index {name:?} has numbers, which have no prefix; use from and to"
         )));
     }
-    let Interval { low, high } = Interval::of(range, |bound| {
+    let Interval { low, high } = Interval::from_conditions(range, |bound| {
         let term = index::term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid(format!(
@@ -302,7 +307,7 @@ fn terms(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
 }
 
 /// Returns the range of store keys that has all rows of an interval.
-fn store_keys(source: &RowSource, Interval { low, high }: &Interval) -> StoreRange {
+fn store_key_range(source: &RowSource, Interval { low, high }: &Interval) -> StoreRange {
     let prefix = source.prefix();
     let key_of = |bound: &[u8]| match source {
         RowSource::Items(_) => Bytes::from([&prefix, bound].concat()),

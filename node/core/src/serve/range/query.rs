@@ -35,7 +35,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Tags, cancelled},
+        operation::{Flow, Input, Operation, Tags, cancelled_error},
         resend::Resend,
     },
     serve::{
@@ -104,7 +104,7 @@ impl QueryOp {
         request: &QueryRequest,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
-        let plan = Plan::of(cx, request)?;
+        let plan = Plan::from_request(cx, request)?;
         let now = cx.now.mono;
         let mut op = Self {
             handle,
@@ -131,8 +131,8 @@ impl QueryOp {
         Ok(op)
     }
 
-    /// Starts to fill up a page of a collection that [is short](is_short), from its cursor on.
-    pub(crate) fn resume(
+    /// Starts to fill up a page of a collection that [is short](is_page_underfilled), from its cursor on.
+    pub(crate) fn resume_short_page(
         cx: &mut Cx<'_>,
         handle: OpHandle,
         origin: Origin,
@@ -148,7 +148,7 @@ impl QueryOp {
         op.page_bytes = short.items.iter().map(FoundItem::bytes).sum();
         op.page.items = short.items;
         op.page.digest = short.digest;
-        cx.hold(&mut op.origin, op.page_bytes)?;
+        cx.reserve_memory(&mut op.origin, op.page_bytes)?;
         Ok(op)
     }
 
@@ -156,9 +156,9 @@ impl QueryOp {
     fn begin_round(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.pages.restart();
         self.refusals.clear();
-        self.quorums = self.quorums_now(cx);
-        self.check_reach(cx)?;
-        let mut first = self.unasked(cx);
+        self.quorums = self.current_quorums(cx);
+        self.check_quorum_reachable(cx)?;
+        let mut first = self.unasked_owners(cx);
         if let (RowSource::Items(_), Some(quorum)) = (&self.plan.source, self.quorums.first()) {
             first = quorum.first_enough(first);
         }
@@ -166,18 +166,21 @@ impl QueryOp {
         let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_min);
         self.pages.set_timer(cx, Resend::new(pause));
         for (at, node) in first.into_iter().enumerate() {
-            self.pages
-                .ask(cx, node, self.plan.request(self.rows_max, at == 0));
+            self.pages.ask(
+                cx,
+                node,
+                self.plan.next_rows_request(self.rows_max, at == 0),
+            );
         }
         Ok(())
     }
 
-    fn quorums_now(&self, cx: &Cx<'_>) -> BTreeSet<Quorum> {
+    fn current_quorums(&self, cx: &Cx<'_>) -> BTreeSet<Quorum> {
         let ring = &cx.cluster.ring;
         let threshold = self.plan.rules.threshold;
         match &self.plan.source {
             RowSource::Items(key) if self.plan.bucket.rules().uses_consensus() => {
-                [strong::majorities(cx, key)].into()
+                [strong::paxos_quorum(cx, key)].into()
             }
             RowSource::Items(key) => [cx.cluster.quorum(key, threshold)].into(),
             RowSource::Index(_) => {
@@ -191,11 +194,11 @@ impl QueryOp {
         }
     }
 
-    fn check_reach(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
+    fn check_quorum_reachable(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let may_count = |node| self.may_answer(cx, node);
         match self.quorums.iter().find(|quorum| !quorum.is_met(may_count)) {
-            Some(_) if self.plan.bucket.rules().uses_consensus() => Err(self.unanswered(cx)),
-            Some(short) => Err(cx.cluster.unavailable(
+            Some(_) if self.plan.bucket.rules().uses_consensus() => Err(self.no_quorum_error(cx)),
+            Some(short) => Err(cx.cluster.unavailable_error(
                 self.plan.bucket.id,
                 "r",
                 short.needed(),
@@ -210,35 +213,39 @@ impl QueryOp {
     }
 
     /// Returns the owners within reach that this round has not asked, the best first.
-    fn unasked(&self, cx: &Cx<'_>) -> Nodes {
+    fn unasked_owners(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.voters().into_iter();
         let unasked: Nodes = voters.filter(|node| !self.pages.is_asked(*node)).collect();
-        cx.by_speed(&unasked)
+        cx.reachable_by_latency(&unasked)
     }
 
     /// Asks owners in place of one that is slow or refuses. That may be the one that should send the values.
     fn hedge(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
         self.pages
-            .ask_all(cx, nodes, &self.plan.request(self.rows_max, true));
+            .ask_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
     }
 
-    fn take_page(
+    fn on_page(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
         page: RangePage,
     ) -> Result<Flow, ErrorBody> {
-        cx.hold(&mut self.origin, page.bytes())?;
+        cx.reserve_memory(&mut self.origin, page.bytes())?;
         self.refusals.remove(&from);
         self.pages.record(from, page);
-        if !self.quorums.iter().all(|quorum| self.pages.meets(quorum)) {
+        if !self
+            .quorums
+            .iter()
+            .all(|quorum| self.pages.meets_quorum(quorum))
+        {
             return Ok(self.wait());
         }
         self.choose_candidates(cx);
-        self.examine(cx)
+        self.fill_page(cx)
     }
 
-    fn take_refusal(
+    fn on_refusal(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -246,16 +253,18 @@ impl QueryOp {
     ) -> Result<(), ErrorBody> {
         self.refusals.insert(from, refusal);
         // A build takes longer than a request may wait.
-        let is_lost = |node| self.is_building(node) || !self.may_answer(cx, node);
-        if self.is_building(from) && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost)) {
-            return Err(self.unanswered(cx));
+        let is_lost = |node| self.is_building_index(node) || !self.may_answer(cx, node);
+        if self.is_building_index(from)
+            && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost))
+        {
+            return Err(self.no_quorum_error(cx));
         }
-        let next = self.unasked(cx).first().copied();
+        let next = self.unasked_owners(cx).first().copied();
         self.hedge(cx, next);
         Ok(())
     }
 
-    fn is_building(&self, node: NodeId) -> bool {
+    fn is_building_index(&self, node: NodeId) -> bool {
         self.refusals.get(&node) == Some(&PageRefusal::IndexBuilding)
     }
 
@@ -263,13 +272,13 @@ impl QueryOp {
         self.pages.has_answered(node) || cx.cluster.reaches(node)
     }
 
-    fn time_out(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
-        if self.ends_at() <= cx.now.mono {
-            return Err(self.unanswered(cx));
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+        if self.effective_deadline() <= cx.now.mono {
+            return Err(self.no_quorum_error(cx));
         }
-        if self.pages.tick(cx) {
-            self.check_reach(cx)?;
-            let mut nodes = self.unasked(cx);
+        if self.pages.back_off_if_due(cx) {
+            self.check_quorum_reachable(cx)?;
+            let mut nodes = self.unasked_owners(cx);
             if nodes.is_empty() {
                 nodes = self.pages.pending().collect();
             }
@@ -279,7 +288,7 @@ impl QueryOp {
     }
 
     /// A page that has made progress is returned early.
-    const fn ends_at(&self) -> Instant {
+    const fn effective_deadline(&self) -> Instant {
         if self.reached.is_some() {
             self.soft_deadline
         } else {
@@ -295,18 +304,18 @@ impl QueryOp {
             self.plan.order,
         );
         for (store_key, copies) in merged.by_key() {
-            let Some(record) = self.plan.record_of(store_key) else {
+            let Some(record) = self.plan.record_key_of_row(store_key) else {
                 continue;
             };
             // An entry on another node is left over from an earlier ring.
             let holders = copies.iter().map(|(node, _)| *node);
             let holders: Nodes = holders
-                .filter(|node| cx.cluster.belongs_to(*node, &record))
+                .filter(|node| cx.cluster.is_owned_by(*node, &record))
                 .collect();
             if !holders.is_empty() {
                 let is_everywhere = copies.len() == pages.len();
                 let got = is_everywhere
-                    .then(|| self.agreed(cx, &record, copies))
+                    .then(|| self.result_if_copies_agree(cx, &record, copies))
                     .flatten();
                 self.candidates.push_back(Candidate {
                     store_key: store_key.clone(),
@@ -320,7 +329,12 @@ impl QueryOp {
     }
 
     /// Returns what a get would answer, if the copies of an item prove it.
-    fn agreed(&self, cx: &Cx<'_>, key: &RecordKey, copies: &RowCopies<'_>) -> Option<GetReply> {
+    fn result_if_copies_agree(
+        &self,
+        cx: &Cx<'_>,
+        key: &RecordKey,
+        copies: &RowCopies<'_>,
+    ) -> Option<GetReply> {
         let (_, first) = copies.first()?;
         let digest = first.digest?;
         if copies.iter().any(|(_, row)| row.digest != Some(digest)) {
@@ -332,20 +346,20 @@ impl QueryOp {
         let (_, full) = copies.iter().find(|(_, row)| !row.record.is_empty())?;
         let state = format::decode(key, &full.record).ok()?.version_set;
         if !self.plan.bucket.rules().uses_consensus() {
-            return plain::got(cx, key, &state).ok();
+            return plain::to_get_reply(cx, key, &state).ok();
         }
         // The owners must agree on the end of a strong value before anybody sees it.
-        let now_ms = cx.time_for(&state)?;
+        let now_ms = cx.time_for_expiry(&state)?;
         let is_current = state.expires_at_ms().is_none_or(|at| now_ms < at);
-        is_current.then(|| strong::got(cx, key, &state, 0, 0))
+        is_current.then(|| strong::to_get_reply(cx, key, &state, 0, 0))
     }
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
-    fn examine(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
+    fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
         while let Some(candidate) = self.candidates.pop_front_if(|first| first.got.is_some()) {
-            self.take(candidate)?;
-            if self.is_full(cx) && !self.candidates.is_empty() {
-                return Ok(self.end(cx));
+            self.add_if_matching(candidate)?;
+            if self.is_page_full(cx) && !self.candidates.is_empty() {
+                return Ok(self.reply_with_page(cx));
             }
         }
         if !self.candidates.is_empty() {
@@ -353,10 +367,10 @@ impl QueryOp {
             return Ok(self.wait());
         }
         self.reached = self.stop.take();
-        let Some(stop) = self.reached.as_ref().filter(|_| !self.is_full(cx)) else {
-            return Ok(self.end(cx));
+        let Some(stop) = self.reached.as_ref().filter(|_| !self.is_page_full(cx)) else {
+            return Ok(self.reply_with_page(cx));
         };
-        self.plan.left.pass(stop, self.plan.order);
+        self.plan.left.advance_past(stop, self.plan.order);
         // The round was too short, because of tombstones or differences. More of those are likely.
         let left = cx.limits.query_records_max - self.page.examined as usize;
         self.rows_max = (2 * self.rows_max).min(cx.limits.query_step_max).min(left);
@@ -364,7 +378,7 @@ impl QueryOp {
         Ok(self.wait())
     }
 
-    fn take(&mut self, candidate: Candidate) -> Result<(), ErrorBody> {
+    fn add_if_matching(&mut self, candidate: Candidate) -> Result<(), ErrorBody> {
         let Candidate {
             store_key,
             record,
@@ -372,8 +386,8 @@ impl QueryOp {
             got,
         } = candidate;
         let got = got.transpose()?.unwrap_or_default();
-        self.examined_bytes += bytes_of(&got);
-        match self.plan.judge(&store_key, &record, &got) {
+        self.examined_bytes += reply_size(&got);
+        match self.plan.match_record(&store_key, &record, &got) {
             Verdict::Hit if self.plan.index().is_some() && !self.hits.insert(record.clone()) => {}
             Verdict::Hit => {
                 let (key, sort) = record.parts();
@@ -385,7 +399,10 @@ impl QueryOp {
                     version: got.version,
                 };
                 self.page_bytes += item.bytes();
-                self.page.digest = self.page.digest.wrapping_add(digest_of(&item, &record));
+                self.page.digest = self
+                    .page
+                    .digest
+                    .wrapping_add(hash_item_state(&item, &record));
                 self.page.items.push(item);
             }
             Verdict::Passed => {}
@@ -400,7 +417,7 @@ impl QueryOp {
         Ok(())
     }
 
-    fn is_full(&self, cx: &Cx<'_>) -> bool {
+    fn is_page_full(&self, cx: &Cx<'_>) -> bool {
         self.page.items.len() >= self.plan.limit
             || self.page_bytes >= PAGE_BYTES
             || self.examined_bytes >= 4 * PAGE_BYTES
@@ -431,14 +448,14 @@ impl QueryOp {
         }
     }
 
-    fn take_answer(
+    fn on_candidate_read(
         &mut self,
         cx: &mut Cx<'_>,
         number: usize,
         answer: Response,
     ) -> Result<(), ErrorBody> {
         let got = if let Response::Got(got) = answer {
-            cx.hold(&mut self.origin, bytes_of(&got))?;
+            cx.reserve_memory(&mut self.origin, reply_size(&got))?;
             Ok(got)
         } else if let Response::Error(error) = answer {
             Err(error)
@@ -456,13 +473,13 @@ impl QueryOp {
     }
 
     /// Returns the page, with a cursor unless `reached` is `None`.
-    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
         for (node, entries) in std::mem::take(&mut self.stale) {
             cx.out
                 .send(node, Class::Bulk, Message::StaleEntries { entries });
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self.reached.as_ref().map(|key| self.plan.cursor(key));
+        page.cursor = self.reached.as_ref().map(|key| self.plan.cursor_after(key));
         cx.out.event(Event::Queried {
             examined: page.examined.into(),
             read: self.reads,
@@ -472,7 +489,7 @@ impl QueryOp {
     }
 
     /// Returns the error for a round that has too few answers.
-    fn unanswered(&self, cx: &Cx<'_>) -> ErrorBody {
+    fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let bucket = &self.plan.bucket.info.name;
         if !self.candidates.is_empty() {
             let message = format!(
@@ -496,7 +513,10 @@ impl QueryOp {
         }
         let troubles = troubles.join(", ");
         if let Some(IndexInfo { name, .. }) = self.plan.index()
-            && self.pages.pending().any(|node| self.is_building(node))
+            && self
+                .pages
+                .pending()
+                .any(|node| self.is_building_index(node))
         {
             let message = format!(
                 "index {name:?} of bucket {bucket:?} is not built yet ({troubles}). Wait for it with \
@@ -513,23 +533,23 @@ impl QueryOp {
     fn try_step(&mut self, cx: &mut Cx<'_>, input: Input) -> Result<Flow, ErrorBody> {
         match input {
             Input::Reply(reply) => match self.pages.accept(cx, reply) {
-                Some((from, Ok(page))) => return self.take_page(cx, from, page),
-                Some((from, Err(refusal))) => self.take_refusal(cx, from, refusal)?,
+                Some((from, Ok(page))) => return self.on_page(cx, from, page),
+                Some((from, Err(refusal))) => self.on_refusal(cx, from, refusal)?,
                 None => {}
             },
             Input::Notice(Notice::Answered(number, answer)) => {
-                self.take_answer(cx, number, *answer)?;
-                return self.examine(cx);
+                self.on_candidate_read(cx, number, *answer)?;
+                return self.fill_page(cx);
             }
-            Input::Timeout => self.time_out(cx)?,
+            Input::Timeout => self.on_timeout(cx)?,
             Input::Replan => {
-                self.plan.check_exists(cx)?;
+                self.plan.check_not_dropped(cx)?;
                 // Candidates that are chosen stay valid. Otherwise the new owners are asked.
                 if self.candidates.is_empty() {
                     self.begin_round(cx)?;
                 }
             }
-            Input::Cancel => return Err(cancelled()),
+            Input::Cancel => return Err(cancelled_error()),
             Input::Notice(_) | Input::Refresh => {}
         }
         Ok(self.wait())
@@ -541,13 +561,13 @@ impl Operation for QueryOp {
         match self.try_step(cx, input) {
             Ok(flow) => flow,
             // The client gets the page so far. The next page meets the error, if it lasts.
-            Err(_) if self.reached.is_some() => self.end(cx),
+            Err(_) if self.reached.is_some() => self.reply_with_page(cx),
             Err(error) => cx.fail(self.origin, error),
         }
     }
 
     fn wait(&self) -> Flow {
-        self.pages.wait(self.ends_at())
+        self.pages.wait(self.effective_deadline())
     }
 
     fn tags(&self) -> Tags {
@@ -563,27 +583,27 @@ pub(crate) fn delete_stale_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
         .take(cx.limits.replica_keys_max / 64 + 1)
     {
         if let Some(record) = index::record_of(&entry) {
-            cx.unindex(&record, entry);
+            cx.delete_stale_index_entry(&record, entry);
         }
     }
 }
 
 /// Hashes what a waiter compares. The dot of a strong item changes without a write.
 /// Versions repeat in another cluster, but bucket ids do not.
-fn digest_of(item: &FoundItem, record: &RecordKey) -> u64 {
+fn hash_item_state(item: &FoundItem, record: &RecordKey) -> u64 {
     let dots = || listed_digest(&item.siblings);
     let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
     xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
 }
 
 /// True if a page has room for more items, and its range may have more.
-pub(crate) fn is_short(request: &QueryRequest, page: &QueryReply) -> bool {
+pub(crate) fn is_page_underfilled(request: &QueryRequest, page: &QueryReply) -> bool {
     page.cursor.is_some()
         && page.items.len() < request.limit as usize
         && page.items.iter().map(FoundItem::bytes).sum::<usize>() < PAGE_BYTES
 }
 
-fn bytes_of(got: &GetReply) -> usize {
+fn reply_size(got: &GetReply) -> usize {
     let values = got
         .siblings
         .iter()

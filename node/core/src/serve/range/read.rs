@@ -56,18 +56,18 @@ impl PageRead {
 
     pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: PageSources<'_>) -> NextScan {
         kinds::check_complete(cx, sources, &self.request)?;
-        self.page.annex = kinds::annex(cx, sources, &self.request)?;
+        self.page.annex = kinds::page_metadata(cx, sources, &self.request)?;
         if let RangeKind::Changes(log) = &self.request.kind
-            && let Some(bounds) = log_page::bounds(sources.logs, log, self.rules.rows_max)?
+            && let Some(bounds) = log_page::scan_bounds(sources.logs, log, self.rules.rows_max)?
         {
             self.is_reading_log = true;
             return Ok(Some((Table::Feed, bounds)));
         }
-        Ok(self.scan_rows(cx))
+        Ok(self.next_row_scan(cx))
     }
 
     /// Adds the result of a scan to the page. `more` is true if the scan has stopped at a limit.
-    pub(super) fn take(
+    pub(super) fn add_scan_result(
         &mut self,
         cx: &mut Cx<'_>,
         sources: PageSources<'_>,
@@ -78,23 +78,23 @@ impl PageRead {
         kinds::check_complete(cx, sources, &self.request)?;
         let pairs = match scanned {
             Ok(pairs) => pairs,
-            Err(unreadable) => return self.skip(cx, unreadable),
+            Err(unreadable) => return self.skip_unreadable(cx, unreadable),
         };
         if std::mem::take(&mut self.is_reading_log)
             && let RangeKind::Changes(log) = &self.request.kind
             && let Some(PageAnnex::Log(page)) = &mut self.page.annex
         {
-            log_page::fill(page, sources.logs, log, pairs, more)?;
-            return Ok(self.scan_rows(cx));
+            log_page::add_entries(page, sources.logs, log, pairs, more)?;
+            return Ok(self.next_row_scan(cx));
         }
         let taken = self.add_rows(cx, pairs);
         let is_full = taken < pairs.len();
         let Some((last, _)) = pairs[..taken].last().filter(|_| more || is_full) else {
             return Ok(None);
         };
-        if self.has_room(self.page.bytes()) && self.has_budget(cx) {
-            self.left.pass(last, self.request.order);
-            return Ok(self.scan_rows(cx));
+        if self.has_room(self.page.bytes()) && self.has_time_for_scan(cx) {
+            self.left.advance_past(last, self.request.order);
+            return Ok(self.next_row_scan(cx));
         }
         self.page.stop = match self.rules.bucket {
             // The stop ends up in a cursor, so it must not reveal a key of another bucket. In place of such a
@@ -115,7 +115,7 @@ impl PageRead {
             }
             self.scanned_records += 1;
             self.scanned_bytes += key.len() + value.len();
-            if let Some(row) = projection.row(cx, key, value) {
+            if let Some(row) = projection.build_row(cx, key, value) {
                 page_bytes += row.bytes();
                 self.page.rows.push(row);
             }
@@ -128,13 +128,13 @@ impl PageRead {
     }
 
     /// True if another scan would not outlast the caller's timeout.
-    fn has_budget(&self, cx: &Cx<'_>) -> bool {
+    fn has_time_for_scan(&self, cx: &Cx<'_>) -> bool {
         self.rules.scans_until_full
             && self.scanned_records < cx.limits.listing_records_max
             && self.scanned_bytes < cx.limits.listing_bytes_max
     }
 
-    fn scan_rows(&self, cx: &Cx<'_>) -> Option<(Table, Bounds)> {
+    fn next_row_scan(&self, cx: &Cx<'_>) -> Option<(Table, Bounds)> {
         let rules = &self.rules;
         let bounds = Bounds {
             start: self.left.start.clone(),
@@ -142,7 +142,9 @@ impl PageRead {
             items_max: rules.scan_records,
             bytes_max: rules.scan_bytes,
             reverse: self.request.order == ScanOrder::Descending,
-            only: rules.bucket.map(|bucket| cx.replica.occupancy.only(bucket)),
+            only: rules
+                .bucket
+                .map(|bucket| cx.replica.occupancy.filter_for_bucket(bucket)),
             is_urgent: rules.is_urgent,
             // A deleted key at which the store stops becomes a row that proves nothing, so a get decides.
             markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),
@@ -151,7 +153,7 @@ impl PageRead {
     }
 
     /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
-    fn skip(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
+    fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
         let Some(PageAnnex::Inspection { unlisted, .. }) = &mut self.page.annex else {
             return Err(PageRefusal::Unreadable(unreadable.reason.clone()));
         };
@@ -163,7 +165,7 @@ impl PageRead {
         self.leap = self.leap.saturating_mul(2);
         self.left.start = RecordKey::first(token).store_key();
         unlisted.end_before(self.left.start.clone());
-        Ok(self.scan_rows(cx))
+        Ok(self.next_row_scan(cx))
     }
 
     /// Returns the page, with those parts of its annex that are known only now.
@@ -179,7 +181,7 @@ impl PageRead {
                     *unlisted = Some(covered);
                 }
             }
-            Some(PageAnnex::Transfer { share, .. }) => *share = cx.governor.lend(),
+            Some(PageAnnex::Transfer { share, .. }) => *share = cx.governor.grant_share_to_peer(),
             Some(PageAnnex::Log(_)) | None => {}
         }
         self.page

@@ -41,7 +41,7 @@ pub(crate) struct PageServer {
 
 impl PageServer {
     /// Returns how many reads of a pool are in progress.
-    pub(crate) fn reading(&self, pool: ReadPool) -> usize {
+    pub(crate) fn reads_in_progress(&self, pool: ReadPool) -> usize {
         self.pools.get(&pool).map_or(0, BTreeSet::len)
     }
 
@@ -54,13 +54,13 @@ impl PageServer {
         caller: PageCaller,
         request: ReadRange,
     ) {
-        let rules = ScanRules::of(cx, &request);
+        let rules = ScanRules::for_request(cx, &request);
         let callers = self.pools.entry(rules.pool).or_default();
         // A caller repeats its request if the scan is slow. A second scan would slow it further.
         if callers.contains(&caller) {
             return;
         }
-        let is_busy = callers.len() >= rules.pool.max(cx.limits);
+        let is_busy = callers.len() >= rules.pool.max_concurrent_reads(cx.limits);
         let mut read = PageRead::new(caller.from, request, rules);
         let next = if is_busy {
             Err(PageRefusal::Busy)
@@ -74,11 +74,11 @@ impl PageServer {
         {
             watchers.add(cx, caller.from, caller.id, log.interest);
         }
-        self.proceed(cx, caller, read, next);
+        self.scan_or_reply(cx, caller, read, next);
     }
 
     /// Handles the result of a scan.
-    pub(crate) fn scanned(
+    pub(crate) fn on_scan_result(
         &mut self,
         cx: &mut Cx<'_>,
         sources: PageSources<'_>,
@@ -94,16 +94,22 @@ impl PageServer {
             .or_default()
             .remove(&caller);
         if !read.request.fence.admits(&cx.cluster.config, caller.epoch) {
-            return cx.refuse_stale(caller.from, caller.id);
+            return cx.refuse_stale_epoch(caller.from, caller.id);
         }
-        let next = read.take(cx, sources, scanned, more);
-        self.proceed(cx, caller, read, next);
+        let next = read.add_scan_result(cx, sources, scanned, more);
+        self.scan_or_reply(cx, caller, read, next);
     }
 
     /// Starts the next scan of a read, or replies.
-    fn proceed(&mut self, cx: &mut Cx<'_>, caller: PageCaller, read: PageRead, next: NextScan) {
+    fn scan_or_reply(
+        &mut self,
+        cx: &mut Cx<'_>,
+        caller: PageCaller,
+        read: PageRead,
+        next: NextScan,
+    ) {
         if let Ok(Some((table, bounds))) = next {
-            let ticket = cx.out.ticket();
+            let ticket = cx.out.new_ticket();
             cx.out.scan(
                 Purpose::Page,
                 Command::Scan {

@@ -13,7 +13,7 @@ use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update};
 
 use super::{
-    check_reach, internal_write,
+    check_quorum_reachable, internal_write,
     propose::{PendingWrite, ProposeOp},
     read::StrongReadOp,
 };
@@ -44,7 +44,7 @@ pub(crate) fn read(
     notifiers: Nodes,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    check_reach(cx, &record_key)?;
+    check_quorum_reachable(cx, &record_key)?;
     let handle = cx.out.new_handle();
     let op = StrongReadOp::start(cx, handle, origin, bucket, record_key, notifiers, deadline);
     cx.spawn(handle, op);
@@ -69,22 +69,22 @@ pub(crate) fn write(
     {
         // The two nodes have different rings. The refusal makes the node with the older ring learn
         // the newer ring.
-        cx.refuse_stale(node, rpc);
+        cx.refuse_stale_epoch(node, rpc);
         return Ok(());
     }
     // If this node reaches too few owners, the error makes a forwarding node ask another owner.
-    check_reach(cx, &write.record_key)?;
+    check_quorum_reachable(cx, &write.record_key)?;
     if let Origin::Peer { .. } = origin {
         return propose(cx, operations, origin, write, deadline);
     }
     let handle = cx.out.new_handle();
-    let owners = Coordinators::strong(cx, write.record_key.clone());
+    let owners = Coordinators::for_strong_key(cx, write.record_key.clone());
     let mut failover = ForwardOp::new(handle, origin, original, owners, deadline);
-    let Some(attempt) = failover.attempt_here(cx) else {
-        operations.run(handle, failover.start(cx)?);
+    let Some(attempt) = failover.try_coordinate_locally(cx) else {
+        operations.register(handle, failover.start(cx)?);
         return Ok(());
     };
-    operations.run(handle, failover);
+    operations.register(handle, failover);
     if let Err(error) = propose(cx, operations, attempt, write, deadline) {
         // Report the error as the result of the local attempt. `failover` then asks the next owner.
         cx.reply(attempt, Response::Error(error));
@@ -123,20 +123,24 @@ fn propose(
     if let Some(key) = operations.proposer(&write.record_key)
         && let Some(op) = operations.get::<ProposeOp>(key)
     {
-        op.join(pending);
+        op.enqueue_write(pending);
         let flow = op.wait();
-        operations.settle(key, flow);
+        operations.reschedule_or_remove(key, flow);
         return Ok(());
     }
     let handle = cx.out.new_handle();
     let op = ProposeOp::start(cx, handle, write.record_key, pending);
-    operations.run(handle, op);
+    operations.register(handle, op);
     Ok(())
 }
 
 /// Makes an owner run Paxos again on a key's current state, without a client's request. That deletes an
 /// expired value, and completes a Paxos round that its proposer has abandoned.
-pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, record_key: &RecordKey) {
+pub(crate) fn repropose_state(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    record_key: &RecordKey,
+) {
     let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) else {
         return;
     };
@@ -149,9 +153,9 @@ pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, record_key: &
     };
     let handle = cx.out.new_handle();
     let deadline = cx.now.mono + SETTLING;
-    let owners = Coordinators::strong(cx, record_key.clone());
+    let owners = Coordinators::for_strong_key(cx, record_key.clone());
     if let Ok(op) = ForwardOp::new(handle, origin, write, owners, deadline).start(cx) {
-        operations.run(handle, op);
+        operations.register(handle, op);
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{got, majorities, report_step, resend_timer, seal};
+use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_reply};
 use crate::{
     cluster::hybrid_clock,
     effect::{
@@ -43,7 +43,7 @@ use crate::{
         operation::{Claim, Flow, Input, Operation, Reply, Slots, Tags},
         resend::Resend,
     },
-    serve::{peers::repair_lagging, version},
+    serve::{peers::repair_lagging, to_client_version},
     storage::{RecordKey, format},
 };
 
@@ -76,7 +76,7 @@ impl PendingWrite {
     /// Records which earlier operations the key's record remembered when this write arrived. A record
     /// forgets operations oldest first. So while it remembers one of these, it would also remember this
     /// write, had it been applied.
-    fn arrived_after(&mut self, known: &Arc<[u64]>) {
+    fn record_preceding_ops(&mut self, known: &Arc<[u64]>) {
         if self.command.anchor == Anchor::Now {
             self.command.anchor = Anchor::After(Arc::clone(known));
         }
@@ -161,32 +161,36 @@ impl ProposeOp {
     ) -> Self {
         let mut op = Self {
             handle,
-            quorum: majorities(cx, &record_key),
+            quorum: paxos_quorum(cx, &record_key),
             record_key,
             waiting: IndexedQueue::from_iter([(write.deadline, write)]),
             phase: ProposalPhase::IDLE,
             votes: Gather::new(handle),
             known: None,
             above: None,
-            after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
+            after_loss: Resend::new(PAUSE).with_max_pause(PAUSE_MAX),
             has_remote_promises: false,
             gc_epoch: GcEpoch::ZERO,
         };
-        op.apply(cx, None);
+        op.apply_waiting_writes(cx, None);
         op
     }
 
     /// Adds a write to the next proposal.
-    pub(crate) fn join(&mut self, mut write: PendingWrite) {
+    pub(crate) fn enqueue_write(&mut self, mut write: PendingWrite) {
         if let Some(known) = &self.known {
-            write.arrived_after(known);
+            write.record_preceding_ops(known);
         }
         self.waiting.push_back(write.deadline, write);
     }
 
     /// Asks the local replica to apply all waiting writes. After phase 1, they apply to the newest state
     /// among the promises, given in `prepared`. Otherwise they apply to the replica's own state.
-    fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, VersionSet, GcEpoch)>) {
+    fn apply_waiting_writes(
+        &mut self,
+        cx: &mut Cx<'_>,
+        prepared: Option<(Round, VersionSet, GcEpoch)>,
+    ) {
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
         self.has_remote_promises =
             prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
@@ -220,7 +224,7 @@ impl ProposeOp {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let newest = VersionSet::new();
         self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
-        report_step(cx, AgreementStep::Prepared);
+        report_paxos_step(cx, AgreementStep::Prepared);
         cx.submit(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
@@ -249,18 +253,18 @@ impl ProposeOp {
         let me = cx.cluster.me;
         for node in self.quorum.voters().filter(|node| *node != me) {
             self.votes.ask(cx, node, accept(delta.unwrap_or(state)));
-            self.votes.expect(cx, node, accept(state));
+            self.votes.mark_pending(cx, node, accept(state));
         }
     }
 
     /// Returns the owners that have given this vote in the current phase.
-    fn voters(&self, vote: Vote) -> Nodes {
+    fn owners_with_vote(&self, vote: Vote) -> Nodes {
         let votes = self.votes.answers().filter(|(_, given)| **given == vote);
         votes.map(|(node, _)| node).collect()
     }
 
     /// Records a promise, an acceptance or a refusal.
-    fn voted(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
+    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, Voted::Promised(stored)) => {
                 self.votes.record(from, Vote::Granted);
@@ -280,14 +284,14 @@ impl ProposeOp {
             }
             _ => {}
         }
-        self.check(cx)
+        self.check_quorum(cx)
     }
 
     /// Moves on if the current phase has its quorum, and gives up the Paxos round if no quorum is possible.
-    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
-        let granted = self.voters(Vote::Granted);
-        let refused = self.voters(Vote::Refused);
+        let granted = self.owners_with_vote(Vote::Granted);
+        let refused = self.owners_with_vote(Vote::Refused);
         // Once an owner has refused, do not wait for owners that are out of reach. A higher round
         // is more likely to succeed.
         let is_lost =
@@ -299,14 +303,14 @@ impl ProposeOp {
                 // record holds that promise.
                 if granted.contains(&me) && quorum.is_met(|node| granted.contains(&node)) {
                     let prepared = (*round, std::mem::take(newest), self.gc_epoch);
-                    self.apply(cx, Some(prepared));
+                    self.apply_waiting_writes(cx, Some(prepared));
                 } else if is_lost(me) || !quorum.can_be_met(is_lost) {
                     return self.start_backoff(cx);
                 }
             }
             ProposalPhase::Accepting { .. } => {
                 if self.quorum.is_met(|node| granted.contains(&node)) {
-                    return self.agreed(cx);
+                    return self.on_quorum_accepted(cx);
                 }
                 if !self.quorum.can_be_met(is_lost) {
                     return self.start_backoff(cx);
@@ -318,37 +322,37 @@ impl ProposeOp {
     }
 
     /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
-    fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_quorum_accepted(&mut self, cx: &mut Cx<'_>) -> Flow {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         if let ProposalPhase::Accepting {
             mut writes, stored, ..
         } = phase
         {
-            let accepted = self.voters(Vote::Granted);
+            let accepted = self.owners_with_vote(Vote::Granted);
             let state = &stored.record.version_set;
             self.known = Some(ballot_hashes(state));
             for (write, answer) in writes.drain() {
-                let response = self.response(cx, &write.command, answer, state, &accepted);
+                let response = self.build_response(cx, &write.command, answer, state, &accepted);
                 cx.reply(write.origin, response);
             }
         }
-        report_step(cx, AgreementStep::Agreed);
+        report_paxos_step(cx, AgreementStep::Agreed);
         self.after_loss.reset();
-        self.proceed(cx)
+        self.propose_next_or_finish(cx)
     }
 
     /// Proposes the waiting writes, or ends the operation if there are none.
-    fn proceed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn propose_next_or_finish(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.waiting.is_empty() {
             return Flow::Over;
         }
-        self.apply(cx, None);
+        self.apply_waiting_writes(cx, None);
         self.wait()
     }
 
     /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
-        report_step(cx, AgreementStep::Lost);
+        report_paxos_step(cx, AgreementStep::Lost);
         self.requeue();
         // The winner needs a round trip to finish. A shorter pause would only make both lose.
         let remote = self
@@ -359,7 +363,7 @@ impl ProposeOp {
             .map(|node| cx.cluster.gossip.round_trip(node))
             .max()
             .unwrap_or_default();
-        let until = cx.now.mono + travel + cx.jitter(self.after_loss.double() + 2 * travel);
+        let until = cx.now.mono + travel + cx.jitter(self.after_loss.double_pause() + 2 * travel);
         self.phase = ProposalPhase::Backoff { until };
         self.wait()
     }
@@ -387,7 +391,7 @@ impl ProposeOp {
     }
 
     /// Fails the writes whose deadline has passed.
-    fn expire(&mut self, cx: &mut Cx<'_>) {
+    fn fail_overdue_writes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut late = self.waiting.remove(Instant::START..=now);
         match &mut self.phase {
@@ -410,7 +414,7 @@ impl ProposeOp {
 
     fn timeout_error(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
-        let answered = self.voters(Vote::Granted);
+        let answered = self.owners_with_vote(Vote::Granted);
         let silent = self.quorum.missing(|node| answered.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
@@ -427,7 +431,7 @@ impl ProposeOp {
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
-    fn response(
+    fn build_response(
         &self,
         cx: &Cx<'_>,
         command: &StrongCommand,
@@ -441,14 +445,20 @@ impl ProposeOp {
             OpAnswer::Read => {
                 let asked = self.quorum.voters().count();
 
-                return Response::Got(got(cx, &self.record_key, state, asked, accepted.len()));
+                return Response::Got(to_get_reply(
+                    cx,
+                    &self.record_key,
+                    state,
+                    asked,
+                    accepted.len(),
+                ));
             }
             OpAnswer::Done(OpOutcome::Applied { version, number }) => (version, number),
             OpAnswer::Done(OpOutcome::Refused(why)) => {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
-                    ..refused(why, &shown)
+                    ..refusal_error(why, &shown)
                 });
             }
             OpAnswer::OpIdReused => {
@@ -471,8 +481,10 @@ impl ProposeOp {
         let is_last = state.version_number() == Some(number);
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
-            context: seal(cx, &self.record_key, number),
-            siblings: live.map(|(dot, s)| version(dot, s, false)).collect(),
+            context: sign_context(cx, &self.record_key, number),
+            siblings: live
+                .map(|(dot, s)| to_client_version(dot, s, false))
+                .collect(),
             durable_on: cx.cluster.names(accepted.iter().copied()),
             stored_on: cx.cluster.names(accepted.iter().copied()),
             primaries: u8::try_from(accepted.len()).unwrap_or(u8::MAX),
@@ -503,11 +515,11 @@ impl ProposeOp {
             StrongVote::Accepted { round, n } => Voted::Accepted(Ballot { round, n }),
             StrongVote::Refused { promised } => Voted::Refused(promised),
         };
-        self.voted(cx, from, &voted)
+        self.record_vote(cx, from, &voted)
     }
 
     fn on_missing_base(&self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
-        if self.votes.owns(missing.id) {
+        if self.votes.is_current_rpc(missing.id) {
             self.votes.resend_to(cx, missing.replica);
         } else {
             repair_lagging(cx, &self.record_key, missing);
@@ -516,7 +528,7 @@ impl ProposeOp {
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         let me = cx.cluster.me;
         match done {
             Done::Strong(PaxosDone::Proposed {
@@ -530,7 +542,7 @@ impl ProposeOp {
                 };
                 let mut writes = std::mem::take(writes);
                 for write in writes.iter_mut().chain(self.waiting.iter_mut()) {
-                    write.arrived_after(&known);
+                    write.record_preceding_ops(&known);
                 }
                 self.known = Some(known);
                 let answered = writes.into_iter().zip(answers);
@@ -553,7 +565,7 @@ impl ProposeOp {
             Done::Strong(PaxosDone::Unprepared { above, known }) => {
                 self.requeue();
                 for write in self.waiting.iter_mut() {
-                    write.arrived_after(&known);
+                    write.record_preceding_ops(&known);
                 }
                 self.known = Some(known);
                 if self.has_remote_promises {
@@ -573,7 +585,7 @@ impl ProposeOp {
                     (Voted::Promised(_), _) => false,
                 };
                 if is_current && cx.may_vote(&self.record_key) {
-                    return self.voted(cx, me, &voted);
+                    return self.record_vote(cx, me, &voted);
                 }
                 self.wait()
             }
@@ -581,9 +593,9 @@ impl ProposeOp {
             // be outdated.
             Done::Refused(Refusal::StaleGcEpoch) => {
                 self.requeue();
-                self.proceed(cx)
+                self.propose_next_or_finish(cx)
             }
-            Done::Refused(refusal) => self.refused(cx, &refusal),
+            Done::Refused(refusal) => self.on_local_refusal(cx, &refusal),
             Done::Read(_) | Done::Coordinated { .. } | Done::Stored { .. } | Done::GcRequest(_) => {
                 self.wait()
             }
@@ -597,19 +609,19 @@ impl ProposeOp {
         {
             // A job that has started cannot be withdrawn, and ends when the disk has written it.
             *until = now + PAUSE_MAX;
-            if cx.replica.withdraw(&self.record_key, self.handle) {
+            if cx.replica.cancel_queued_jobs(&self.record_key, self.handle) {
                 // The disk has not read the record by the first deadline. The others are proposed again.
                 self.requeue();
             }
         }
-        self.expire(cx);
+        self.fail_overdue_writes(cx);
         if let ProposalPhase::Backoff { until } = self.phase
             && (until <= now || self.waiting.is_empty())
         {
-            return self.proceed(cx);
+            return self.propose_next_or_finish(cx);
         }
-        if self.wait() != Flow::Over && self.votes.tick(cx) {
-            if !self.voters(Vote::Refused).is_empty() {
+        if self.wait() != Flow::Over && self.votes.back_off_if_due(cx) {
+            if !self.owners_with_vote(Vote::Refused).is_empty() {
                 // An owner has refused this Paxos round, and those that could still complete a quorum
                 // have not answered.
                 return self.start_backoff(cx);
@@ -621,7 +633,7 @@ impl ProposeOp {
 
     /// Starts over, because a ring change may have ended the Paxos round, or GC has outdated its state.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.quorum = majorities(cx, &self.record_key);
+        self.quorum = paxos_quorum(cx, &self.record_key);
         if matches!(self.phase, ProposalPhase::Applying { .. }) {
             // The local replica is still applying the writes, so wait for its result. If the Paxos
             // round has ended meanwhile, the acceptors will refuse that result.
@@ -629,18 +641,18 @@ impl ProposeOp {
         }
         self.requeue();
         if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.record_key) {
-            return self.proceed(cx);
+            return self.propose_next_or_finish(cx);
         }
         self.fail_over(cx, "this node has no part in the key any more")
     }
 
     /// Fails all writes, because the local replica has refused to take part.
-    fn refused(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
+    fn on_local_refusal(&mut self, cx: &mut Cx<'_>, refusal: &Refusal) -> Flow {
         self.requeue();
         let name = refusal.name();
         let why = if let Refusal::Limit(limit) = refusal {
             cx.out.event(Event::Refused { limit: *limit });
-            hybrid_clock::explain(*limit)
+            hybrid_clock::explain_clock_limit(*limit)
         } else {
             None
         };
@@ -668,7 +680,7 @@ impl ProposeOp {
     }
 }
 
-fn refused(why: OpRefusal, key: &str) -> ErrorBody {
+fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
     let (code, message) = match why {
         OpRefusal::Condition => (
             ErrorCode::Conflict,
@@ -702,7 +714,7 @@ impl Operation for ProposeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::Local(done)) => self.on_local_result(cx, done),
             Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
             Input::Notice(_) | Input::Cancel => self.wait(),
             Input::Timeout => self.on_timeout(cx),

@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
 
-use super::{got, internal_write, majorities, report_step};
+use super::{internal_write, paxos_quorum, report_paxos_step, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
     effect::{event::AgreementStep, notice::Notice},
@@ -29,7 +29,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation, Reply, Slots, Tags, cancelled},
+        operation::{Flow, Input, Operation, Reply, Slots, Tags, cancelled_error},
         resend::Resend,
     },
     serve::{
@@ -106,8 +106,8 @@ impl StrongReadOp {
         let mut op = Self {
             handle,
             origin,
-            quorum: majorities(cx, &record_key),
-            cached: cx.replica.known(&record_key),
+            quorum: paxos_quorum(cx, &record_key),
+            cached: cx.replica.cached_record_for_read(&record_key),
             bucket,
             record_key,
             notifiers,
@@ -118,20 +118,21 @@ impl StrongReadOp {
             gc_epoch: GcEpoch::ZERO,
             deadline,
         };
-        op.ask_first(cx);
+        op.ask_initial_quorum(cx);
         op
     }
 
     /// Starts over: asks a majority of the owners, and during a ring change all of them.
-    fn ask_first(&mut self, cx: &mut Cx<'_>) {
+    fn ask_initial_quorum(&mut self, cx: &mut Cx<'_>) {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         self.states.restart();
         self.repairs.restart();
         self.repairing = None;
         let mut first = if self.quorum.is_joint() {
-            self.unasked(cx)
+            self.unasked_owners(cx)
         } else {
-            self.quorum.first_enough(cx.by_speed(self.quorum.owners()))
+            self.quorum
+                .first_enough(cx.reachable_by_latency(self.quorum.owners()))
         };
         first.retain(|node| !self.notifiers.contains(node));
         first.extend_from_slice(&self.notifiers);
@@ -139,7 +140,7 @@ impl StrongReadOp {
             .iter()
             .map(|node| cx.peers.tail_latency(*node, cx.limits));
         let pause = usual.max().unwrap_or(cx.limits.hedge_min);
-        let timer = Resend::new(pause).at_least(cx.limits.replica_limit_min);
+        let timer = Resend::new(pause).with_min_pause(cx.limits.replica_limit_min);
         self.states.set_timer(cx, timer);
         for (at, node) in first.into_iter().enumerate() {
             self.ask(cx, node, at == 0);
@@ -155,7 +156,7 @@ impl StrongReadOp {
         };
         if node == cx.cluster.me {
             cx.submit(self.handle, &self.record_key, Job::Read);
-            return self.states.expect(cx, node, fetch);
+            return self.states.mark_pending(cx, node, fetch);
         }
         fetch.known = self.cached.as_deref().map(Stored::fingerprint);
         cx.peers.record_request(node, cx.now.mono);
@@ -163,14 +164,14 @@ impl StrongReadOp {
     }
 
     /// Returns the owners within reach that have not been asked.
-    fn unasked(&self, cx: &Cx<'_>) -> Nodes {
+    fn unasked_owners(&self, cx: &Cx<'_>) -> Nodes {
         let unasked = self.quorum.missing(|node| self.states.is_asked(node));
         unasked.filter(|node| cx.cluster.reaches(*node)).collect()
     }
 
     /// Asks the remaining owners within reach. False if there are none.
     fn ask_others(&mut self, cx: &mut Cx<'_>) -> bool {
-        let others = self.unasked(cx);
+        let others = self.unasked_owners(cx);
         for node in &others {
             self.ask(cx, *node, false);
         }
@@ -184,8 +185,9 @@ impl StrongReadOp {
         if !cx.check_gc_epoch(from, self.record_key.token, fetched.gc_epoch) {
             return self.wait();
         }
-        if let Some(request) = self.states.request(from) {
-            cx.peers.answered(from, cx.now.mono.since(request.since));
+        if let Some(request) = self.states.pending_request(from) {
+            cx.peers
+                .record_latency(from, cx.now.mono.since(request.since));
         }
         let stored = match fetched.state {
             ReplicaState::Absent => None,
@@ -197,7 +199,7 @@ impl StrongReadOp {
             ReplicaState::Known | ReplicaState::Unreadable => return self.wait(),
         };
         let state = OwnerState::new(stored, fetched.accepted, fetched.digest);
-        self.record(cx, from, state)
+        self.record_owner_state(cx, from, state)
     }
 
     fn on_local_read(&mut self, cx: &mut Cx<'_>, held: Held) -> Flow {
@@ -205,27 +207,27 @@ impl StrongReadOp {
         if !self.states.is_asked(cx.cluster.me) {
             return self.wait();
         }
-        let accepted = cx.has_accepted(&self.record_key, &held);
+        let accepted = cx.counts_as_accepted(&self.record_key, &held);
         let stored = match held {
             Held::Absent => None,
             Held::Present(stored) => Some(stored),
             Held::Unreadable => return self.wait(),
         };
-        self.record(cx, cx.cluster.me, OwnerState::new(stored, accepted, false))
+        self.record_owner_state(cx, cx.cluster.me, OwnerState::new(stored, accepted, false))
     }
 
-    fn record(&mut self, cx: &mut Cx<'_>, node: NodeId, state: OwnerState) -> Flow {
+    fn record_owner_state(&mut self, cx: &mut Cx<'_>, node: NodeId, state: OwnerState) -> Flow {
         if let Some(stored) = &state.stored
-            && let Err(error) = cx.hold_for(&mut self.origin, stored)
+            && let Err(error) = cx.reserve_record_memory(&mut self.origin, stored)
         {
             return cx.fail(self.origin, error);
         }
         self.states.record(node, state);
-        self.check(cx)
+        self.check_quorum(cx)
     }
 
     /// Replies if a quorum has accepted one ballot. Otherwise asks more owners, or repairs them.
-    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         let mut least = None;
         for node in &self.notifiers {
             let Some(state) = self.states.answer(*node) else {
@@ -241,10 +243,10 @@ impl StrongReadOp {
         }
         let expects_more = self
             .states
-            .requests()
+            .pending_requests()
             .any(|(_, request)| self.overdue_before <= request.since);
-        if self.states.meets(&self.quorum) && !expects_more && !self.ask_others(cx) {
-            return self.repair(cx);
+        if self.states.meets_quorum(&self.quorum) && !expects_more && !self.ask_others(cx) {
+            return self.write_back_newest(cx);
         }
         self.wait()
     }
@@ -289,32 +291,32 @@ impl StrongReadOp {
             Some(stored) => &stored.record.version_set,
             None => return self.fetch_value(cx, ballot),
         };
-        let Some(now_ms) = cx.time_for(state) else {
+        let Some(now_ms) = cx.time_for_expiry(state) else {
             // This node does not know the cluster's time, so it cannot tell whether the value has
             // expired. Let an owner decide that in a Paxos round.
-            return self.propose(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, Update::Read, None);
         };
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
             // Write the tombstone before answering, so that no node with a slower clock shows the
             // value again.
             let version = state.version_number();
-            return self.propose(cx, Update::Expire, version);
+            return self.forward_to_proposer(cx, Update::Expire, version);
         }
         let asked = self.states.asked().count();
         let answered = self.states.answers().count();
-        let mut reply = got(cx, &self.record_key, state, asked, answered);
+        let mut reply = to_get_reply(cx, &self.record_key, state, asked, answered);
         reply.digest = feed_digest(&self.notifiers, &self.record_key, state);
         cx.finish(self.origin, Response::Got(reply))
     }
 
     /// Sends the newest state to the owners that have not accepted it, as phase 2 of its ballot.
-    fn repair(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn write_back_newest(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.repairing.is_some() {
             return self.wait();
         }
         let ballot = self.ballots().max().flatten();
         if ballot.is_none() {
-            return self.propose(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, Update::Read, None);
         }
         let Some(stored) = self.full_record(ballot) else {
             return self.fetch_value(cx, ballot);
@@ -330,10 +332,10 @@ impl StrongReadOp {
                 Some(_) | None => self.repairs.ask(cx, node, accept.clone()),
             }
         }
-        report_step(cx, AgreementStep::ReadUnsettled);
+        report_paxos_step(cx, AgreementStep::ReadUnsettled);
         self.repairing = ballot;
         self.repairs
-            .set_timer(cx, Resend::new(self.states.pause() * 4));
+            .set_timer(cx, Resend::new(self.states.resend_interval() * 4));
         self.wait()
     }
 
@@ -344,17 +346,17 @@ impl StrongReadOp {
         };
         if self.repairing.map(StrongVote::accepted) != Some(vote) {
             // A later write or a higher round has reached this owner, so it will never accept the state.
-            return self.propose(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, Update::Read, None);
         }
         self.repairs.record(from, ());
-        self.check(cx)
+        self.check_quorum(cx)
     }
 
     /// Hands the request over to an owner, which proposes the state again and answers with the result.
-    fn propose(&self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
+    fn forward_to_proposer(&self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
         let write = internal_write(&self.bucket, &self.record_key, update, version);
-        let owners = Coordinators::strong(cx, self.record_key.clone());
-        ForwardOp::take_over(cx, self.origin, write, owners, self.deadline)
+        let owners = Coordinators::for_strong_key(cx, self.record_key.clone());
+        ForwardOp::forward_instead(cx, self.origin, write, owners, self.deadline)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -367,14 +369,14 @@ impl StrongReadOp {
             );
             return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        if self.repairs.tick(cx) {
+        if self.repairs.back_off_if_due(cx) {
             // An owner has not accepted the state in time, so a new Paxos round is needed.
-            return self.propose(cx, Update::Read, None);
+            return self.forward_to_proposer(cx, Update::Read, None);
         }
         self.overdue_before = cx.now.mono;
-        if self.states.tick(cx) && !self.ask_others(cx) {
-            if self.states.meets(&self.quorum) {
-                return self.repair(cx);
+        if self.states.back_off_if_due(cx) && !self.ask_others(cx) {
+            if self.states.meets_quorum(&self.quorum) {
+                return self.write_back_newest(cx);
             }
             let silent = self.quorum.missing(|node| self.states.has_answered(node));
             for node in silent.collect::<Nodes>() {
@@ -388,15 +390,15 @@ impl StrongReadOp {
 impl Operation for StrongReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) if self.repairs.owns(reply.id) => self.on_vote(cx, reply),
+            Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => self.on_vote(cx, reply),
             Input::Reply(reply) => self.on_fetched(cx, reply),
             Input::Notice(Notice::Local(Done::Read(held))) => self.on_local_read(cx, held),
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail(self.origin, cancelled()),
+            Input::Cancel => cx.fail(self.origin, cancelled_error()),
             Input::Replan | Input::Refresh => {
-                self.quorum = majorities(cx, &self.record_key);
-                self.ask_first(cx);
+                self.quorum = paxos_quorum(cx, &self.record_key);
+                self.ask_initial_quorum(cx);
                 self.wait()
             }
         }

@@ -49,7 +49,7 @@ impl RecoveryOp {
             return None;
         }
         let mut op = Self {
-            damage: cx.replica.damage(&record_key)?,
+            damage: cx.replica.damage_id(&record_key)?,
             others,
             round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
@@ -151,7 +151,7 @@ mod tests {
         let record = record(&record_key, VersionSet::new());
         let mut recover = RecoveryOp::start(cx, handle, record_key).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
-            let id = handle.rpc().next_round();
+            let id = handle.first_rpc_id().next_round();
             let vote = StrongVote::Promised {
                 record: record.clone(),
                 gc_epoch: GcEpoch::ZERO,

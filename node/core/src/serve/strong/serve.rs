@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Handles a proposer's request. A node that may not vote yet stays silent, so that the proposer asks again.
-pub(crate) fn request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
+pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
     let (record_key, round, job) = match request {
         StrongRequest::Prepare { key, round } => (key, Some(round), Job::Promise(round)),
         StrongRequest::Accept {
@@ -36,19 +36,25 @@ pub(crate) fn request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongR
     let Some(round) = round.filter(|_| cx.may_vote(&record_key)) else {
         return;
     };
-    if !cx.is_current(&record_key, round) {
+    if !cx.is_paxos_round_valid(&record_key, round) {
         // A ring change has ended the proposer's Paxos round.
         let first = Round::first(GcEpoch::first_in(cx.cluster.ring.epoch()).get());
-        return answer(cx, from, id, Voted::Refused(first), &record_key);
+        return send_vote(cx, from, id, Voted::Refused(first), &record_key);
     }
     cx.submit_for(Caller::Proposer(from, id), &record_key, job);
 }
 
 /// Sends this replica's vote to the proposer, once the vote is on disk.
-pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, record_key: &RecordKey, done: Done) {
+pub(crate) fn on_vote_stored(
+    cx: &mut Cx<'_>,
+    to: NodeId,
+    id: RpcId,
+    record_key: &RecordKey,
+    done: Done,
+) {
     match done {
         Done::Strong(PaxosDone::Voted(voted)) if cx.may_vote(record_key) => {
-            answer(cx, to, id, voted, record_key);
+            send_vote(cx, to, id, voted, record_key);
         }
         Done::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
         Done::Refused(Refusal::BaseMissing) => {
@@ -66,7 +72,7 @@ pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, record_key: &RecordK
     }
 }
 
-fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, record_key: &RecordKey) {
+fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, record_key: &RecordKey) {
     let vote = match voted {
         Voted::Promised(stored) => StrongVote::Promised {
             record: stored.bytes.clone(),

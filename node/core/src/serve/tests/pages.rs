@@ -150,7 +150,8 @@ fn a_replica_answers_before_it_has_read_all_large_values() {
     let mut read = listing(&fixture);
     let first = fixture.own_page(&read).unwrap();
     assert!(first.rows.len() < 6);
-    read.keys.pass(&first.stop.unwrap(), ScanOrder::Ascending);
+    read.keys
+        .advance_past(&first.stop.unwrap(), ScanOrder::Ascending);
     let second = fixture.own_page(&read).unwrap();
     assert_eq!(first.rows.len() + second.rows.len(), 6);
     assert_eq!(second.stop, None);
@@ -183,7 +184,14 @@ fn listings_at_their_limit_stop_no_transfer() {
     fixture.read_range(2, &transfer());
     fixture.release_disk();
     assert!(matches!(fixture.pages()[..], [Ok(_), Ok(_)]));
-    assert_eq!(fixture.node.parts.pages.reading(ReadPool::Listings), 0);
+    assert_eq!(
+        fixture
+            .node
+            .parts
+            .pages
+            .reads_in_progress(ReadPool::Listings),
+        0
+    );
 }
 
 #[test]

@@ -264,7 +264,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
         .parts
         .gc
         .candidates
-        .found(vec![found.unwrap()], |found| {
+        .enqueue_due(vec![found.unwrap()], |found| {
             Some((digest(&found.state), Goal::Collect))
         });
     fixture.pass(1_100);
@@ -379,11 +379,12 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
             round,
         };
         fixture.hear(2, Message::Strong { id, epoch, request });
-        let copy = fixture
-            .node
-            .shared
-            .cluster
-            .replicate(&record_key, id, &record, GcEpoch::ZERO);
+        let copy =
+            fixture
+                .node
+                .shared
+                .cluster
+                .replicate_message(&record_key, id, &record, GcEpoch::ZERO);
         fixture.hear(3, copy);
         fixture
     });

@@ -62,14 +62,16 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
 }
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
-    let shards = list(reader, ACTOR_BYTES, |reader| {
-        Ok((actor(reader)?, shard(reader)?))
+    let shards = read_list(reader, ACTOR_BYTES, |reader| {
+        Ok((read_actor(reader)?, read_shard(reader)?))
     })?;
-    let duplicates = list(reader, INCREMENT_BYTES, |reader| {
-        Ok((increment(reader)?, duplicate(reader)?))
+    let duplicates = read_list(reader, INCREMENT_BYTES, |reader| {
+        Ok((read_increment(reader)?, read_duplicate(reader)?))
     })?;
-    let sums = list(reader, 2, |reader| Ok((end(reader)?, reader.signed()?)))?;
-    let names = list(reader, ACTOR_BYTES, actor)?;
+    let sums = read_list(reader, 2, |reader| {
+        Ok((read_end(reader)?, reader.signed()?))
+    })?;
+    let names = read_list(reader, ACTOR_BYTES, read_actor)?;
     let upto_ms = reader.varint()?;
     let is_canonical = shards.is_sorted_by(|a, b| a.0 < b.0)
         && duplicates.is_sorted_by(|a, b| a.0 < b.0)
@@ -81,15 +83,15 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
         shards: shards.into_iter().collect(),
         duplicates: duplicates.into_iter().collect(),
         base: Base {
-            round: round(reader)?,
+            round: read_fold_round(reader)?,
             sums: sums.into_iter().collect(),
             names,
             upto_ms,
         },
-        voted: round(reader)?,
-        base_deleted: round(reader)?,
+        voted: read_fold_round(reader)?,
+        base_deleted: read_fold_round(reader)?,
         deleted_ms: reader.varint()?,
-        expired: end(reader)?,
+        expired: read_end(reader)?,
     })
 }
 
@@ -110,7 +112,7 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
     }
 }
 
-fn shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
+fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut tally = || {
         let n = reader.varint()?;
         let total = reader.signed()?;
@@ -118,13 +120,13 @@ fn shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     };
     let now = tally()?;
     let deleted = tally()?;
-    let end = end(reader)?;
+    let end = read_end(reader)?;
     let forgotten_ms = reader.varint()?;
     let mut n = 0_u64;
     let mut at_ms = 0_u64;
-    let listed = list(reader, INCREMENT_BYTES, |reader| {
+    let listed = read_list(reader, INCREMENT_BYTES, |reader| {
         n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
-        let increment = increment(reader)?;
+        let increment = read_increment(reader)?;
         at_ms = at_ms.wrapping_add_signed(reader.signed()?);
         Ok(Listed {
             n,
@@ -142,10 +144,10 @@ fn shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     (now.n > 0).then_some(shard).ok_or(Malformed)
 }
 
-fn duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
+fn read_duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
     let at_ms = reader.varint()?;
-    let dots = list(reader, ACTOR_BYTES, |reader| {
-        let actor = actor(reader)?;
+    let dots = read_list(reader, ACTOR_BYTES, |reader| {
+        let actor = read_actor(reader)?;
         let n = reader.varint()?;
         Ok(Dot { actor, n })
     })?;
@@ -157,7 +159,7 @@ fn duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
 }
 
 /// Reads a count, and then that many items of at least `bytes` each.
-fn list<'a, T>(
+fn read_list<'a, T>(
     reader: &mut Reader<'a>,
     bytes: usize,
     mut item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
@@ -175,7 +177,7 @@ fn put_actor(out: &mut BytesMut, actor: Actor) {
     put_varint(out, actor.epoch);
 }
 
-fn actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
+fn read_actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
     let uuid = NodeUuid::new(u128::from_be_bytes(reader.array()?));
     let epoch = reader.varint()?;
     Ok(Actor { uuid, epoch })
@@ -186,7 +188,7 @@ fn put_end(out: &mut BytesMut, end: End) {
     put_varint(out, end.0.wrapping_add(1));
 }
 
-fn end(reader: &mut Reader<'_>) -> Result<End, Malformed> {
+fn read_end(reader: &mut Reader<'_>) -> Result<End, Malformed> {
     Ok(End(reader.varint()?.wrapping_sub(1)))
 }
 
@@ -195,13 +197,13 @@ fn put_increment(out: &mut BytesMut, increment: Increment) {
     put_signed(out, increment.amount);
 }
 
-fn increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
+fn read_increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
     let op = OpHash::from_bytes(reader.array()?);
     let amount = reader.signed()?;
     Ok(Increment { op, amount })
 }
 
-fn round(reader: &mut Reader<'_>) -> Result<FoldRound, Malformed> {
+fn read_fold_round(reader: &mut Reader<'_>) -> Result<FoldRound, Malformed> {
     let epoch = reader.varint()?;
     let number = reader.varint()?;
     Ok(FoldRound { epoch, number })

@@ -41,7 +41,7 @@ pub(super) fn estimated_size(strong: &Strong) -> usize {
 
 /// Returns how many of a key's operations, the oldest, are in its page. They change only every
 /// [`OPS_STEP`] operations.
-const fn paged(ops: usize) -> usize {
+const fn paged_op_count(ops: usize) -> usize {
     if ops < 2 * OPS_STEP {
         0
     } else {
@@ -51,8 +51,8 @@ const fn paged(ops: usize) -> usize {
 
 /// Encodes the page of a strong key: its older operations and its writer table, after the version and time
 /// to which they refer. Empty if it has few operations.
-pub(super) fn page(strong: &Strong) -> Bytes {
-    let ops = &strong.ops[..paged(strong.ops.len())];
+pub(super) fn encode_op_page(strong: &Strong) -> Bytes {
+    let ops = &strong.ops[..paged_op_count(strong.ops.len())];
     let Some(sent_ms) = ops.iter().map(|known| known.sent_ms).max() else {
         return Bytes::new();
     };
@@ -68,12 +68,12 @@ pub(super) fn page(strong: &Strong) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a strong key's state without its [`page`].
+/// Encodes a strong key's state without its [`encode_op_page`].
 pub(super) fn put_strong(out: &mut BytesMut, strong: &Strong) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.touched_ms);
     codec::put_varint(out, strong.forgotten_ms);
-    let tail = &strong.ops[paged(strong.ops.len())..];
+    let tail = &strong.ops[paged_op_count(strong.ops.len())..];
     put_ops(out, tail, strong.version, strong.touched_ms);
 }
 
@@ -117,11 +117,11 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
         let sent_ms = page.varint()?;
         ops = read_ops(&mut page, version, sent_ms)?;
         writers = read_ops(&mut page, version, sent_ms)?.into();
-        page.end()?;
+        page.expect_end()?;
     }
     let older = ops.len();
     ops.append(&mut read_ops(reader, version, touched_ms)?);
-    if older != paged(ops.len()) {
+    if older != paged_op_count(ops.len()) {
         return Err(Malformed);
     }
     Ok(Strong {

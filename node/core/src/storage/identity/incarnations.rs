@@ -69,15 +69,16 @@ impl Incarnations {
         self.marks().get(ago).map(|known| *known == mark)
     }
 
-    pub(super) fn put(&self, out: &mut BytesMut) {
+    pub(super) fn encode_into(&self, out: &mut BytesMut) {
         out.put_u64_le(self.number);
         for mark in self.marks() {
             out.put_u64_le(*mark);
         }
     }
 
-    /// Decodes what [`put`](Self::put) wrote, from the front of `rest`. None if bytes are missing.
-    pub(super) fn take(rest: &mut &[u8]) -> Option<Self> {
+    /// Decodes what [`encode_into`](Self::encode_into) wrote, from the front of `rest`. None if bytes are
+    /// missing.
+    pub(super) fn decode_from(rest: &mut &[u8]) -> Option<Self> {
         let mut word = || {
             let (head, tail) = rest.split_first_chunk()?;
             *rest = tail;
@@ -114,11 +115,11 @@ mod tests {
         let mut incarnations = Incarnations::default();
         for mark in 0..20 {
             let mut out = BytesMut::new();
-            incarnations.put(&mut out);
+            incarnations.encode_into(&mut out);
             let mut rest = &out[..];
-            assert_eq!(Incarnations::take(&mut rest), Some(incarnations));
+            assert_eq!(Incarnations::decode_from(&mut rest), Some(incarnations));
             assert!(rest.is_empty());
-            assert_eq!(Incarnations::take(&mut &out[..out.len() - 1]), None);
+            assert_eq!(Incarnations::decode_from(&mut &out[..out.len() - 1]), None);
             incarnations = incarnations.and(mark);
         }
     }

@@ -90,7 +90,7 @@ impl IncarnationTable {
         node: NodeId,
         who: &Announcement,
     ) -> (DirectoryVerdict, bool) {
-        if self.is_of_another(node, who.uuid) || !self.has_room(node) {
+        if self.is_uuid_of_other_node(node, who.uuid) || !self.has_room(node) {
             return (DirectoryVerdict::Refused, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
@@ -116,7 +116,7 @@ impl IncarnationTable {
                 mark,
                 cloned,
             });
-            return (welcome(known_incarnations), true);
+            return (acceptance_verdict(known_incarnations), true);
         };
         let known = &mut known_incarnations[at];
         if known.cloned {
@@ -131,12 +131,12 @@ impl IncarnationTable {
         let has_changed = (known.number, known.mark) != (number, mark);
         known.number = number;
         known.mark = mark;
-        (welcome(known_incarnations), has_changed)
+        (acceptance_verdict(known_incarnations), has_changed)
     }
 
     /// Merges an entry from another member's table into this table. True if this table has changed.
-    pub(crate) fn take(&mut self, told: &KnownIncarnation) -> bool {
-        if self.is_of_another(told.node, told.uuid) || !self.has_room(told.node) {
+    pub(crate) fn merge_entry(&mut self, told: &KnownIncarnation) -> bool {
+        if self.is_uuid_of_other_node(told.node, told.uuid) || !self.has_room(told.node) {
             return false;
         }
         let known_incarnations = self.known_incarnations.entry(told.node).or_default();
@@ -175,13 +175,13 @@ impl IncarnationTable {
     }
 
     /// Returns the UUID of the member's latest known data directory.
-    pub(crate) fn last(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn latest_directory(&self, node: NodeId) -> Option<NodeUuid> {
         let known_incarnations = self.known_incarnations.get(&node)?;
         known_incarnations.last().map(|known| known.uuid)
     }
 
     /// Returns the UUID of the member's data directory, if only one is known and it was never cloned.
-    pub(crate) fn only(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn sole_directory(&self, node: NodeId) -> Option<NodeUuid> {
         match self.known_incarnations.get(&node).map(Vec::as_slice) {
             Some([one]) if !one.cloned => Some(one.uuid),
             Some(_) | None => None,
@@ -203,7 +203,7 @@ impl IncarnationTable {
             || self.known_incarnations.contains_key(&node)
     }
 
-    fn is_of_another(&self, node: NodeId, uuid: NodeUuid) -> bool {
+    fn is_uuid_of_other_node(&self, node: NodeId, uuid: NodeUuid) -> bool {
         let mut known_incarnations = self.known_incarnations();
         known_incarnations.any(|known| known.node != node && known.uuid == uuid)
     }
@@ -269,7 +269,7 @@ pub fn knows_later_incarnation(incarnation_table: &[u8], identity: &[u8]) -> boo
 
 const KNOWN_BYTES: usize = 8 + 16 + 8 + 8 + 1;
 
-fn welcome(known_incarnations: &[KnownIncarnation]) -> DirectoryVerdict {
+fn acceptance_verdict(known_incarnations: &[KnownIncarnation]) -> DirectoryVerdict {
     if known_incarnations.len() == 1 {
         DirectoryVerdict::Welcome
     } else {
@@ -318,7 +318,7 @@ mod tests {
             incarnation_table.check_announcement(NODE, &who(UUID, 9, &later)),
             (DirectoryVerdict::Welcome, true)
         );
-        assert_eq!(incarnation_table.only(NODE), Some(UUID));
+        assert_eq!(incarnation_table.sole_directory(NODE), Some(UUID));
     }
 
     #[test]
@@ -349,7 +349,7 @@ mod tests {
                 .0,
             DirectoryVerdict::Refused
         );
-        assert_eq!(incarnation_table.only(NODE), None);
+        assert_eq!(incarnation_table.sole_directory(NODE), None);
     }
 
     #[test]
@@ -362,7 +362,10 @@ mod tests {
             (DirectoryVerdict::Another, true)
         );
         assert_eq!(
-            (incarnation_table.last(NODE), incarnation_table.only(NODE)),
+            (
+                incarnation_table.latest_directory(NODE),
+                incarnation_table.sole_directory(NODE)
+            ),
             (Some(other), None)
         );
         assert_eq!(
@@ -416,8 +419,8 @@ mod tests {
         one.check_announcement(NODE, &who(UUID, 1, &[1, 2, 3]));
         two.check_announcement(NODE, &who(UUID, 1, &[1, 2]));
         for incarnation in one.known_incarnations() {
-            assert!(two.take(incarnation));
-            assert!(!two.take(incarnation));
+            assert!(two.merge_entry(incarnation));
+            assert!(!two.merge_entry(incarnation));
         }
         assert_eq!(two, one);
         assert_eq!(

@@ -7,7 +7,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::family::{Label, family, single};
+use super::family::{Label, register_family, single};
 
 /// The metrics of background work.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl Background {
         let spent = Family::default();
         let help = "Time used by background jobs";
         registry.register("background_seconds", help, spent.clone());
-        let sessions = family::<Counter>(
+        let sessions = register_family::<Counter>(
             registry,
             "antientropy_rounds",
             "Completed comparisons with peers",
@@ -80,7 +80,7 @@ impl Background {
                 "Requests that wait for a change, or for a page of a feed",
             ),
             tombstones: {
-                let family = family::<Gauge>(
+                let family = register_family::<Gauge>(
                     registry,
                     "tombstones",
                     "Tombstones at the last scan, waiting for garbage collection, and collected \
@@ -112,29 +112,29 @@ impl Background {
         }
     }
 
-    pub(crate) fn compared(&self, agreed: bool, keys: u64, bytes: u64) {
+    pub(crate) fn count_tree_comparison(&self, agreed: bool, keys: u64, bytes: u64) {
         self.compared[usize::from(agreed)].inc();
         self.moved_keys.inc_by(keys);
         self.moved_bytes.inc_by(bytes);
     }
 
-    pub(crate) fn corrected(&self, leaves: u64) {
+    pub(crate) fn count_tree_corrections(&self, leaves: u64) {
         self.tree_corrections.inc_by(leaves);
     }
 
-    pub(crate) fn scrubbed(&self, records: u64, bytes: u64) {
+    pub(crate) fn count_scrub_pass(&self, records: u64, bytes: u64) {
         self.scrub_passes.inc();
         self.scrub_records.inc_by(records);
         self.scrub_bytes.inc_by(bytes);
     }
 
-    pub(super) fn show_repaired(&self, records: u64) {
+    pub(super) fn set_repaired_gauge(&self, records: u64) {
         self.repaired
             .set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
     /// Updates the time that each background job has used since the node started.
-    pub(super) fn show_spent(&self, jobs: &[(&'static str, Duration)]) {
+    pub(super) fn update_job_times(&self, jobs: &[(&'static str, Duration)]) {
         for (job, spent) in jobs {
             let series = self.spent.get_or_create(&[("job", *job)]);
             let more = spent.as_secs_f64() - series.get();
@@ -144,7 +144,7 @@ impl Background {
 
     /// Counts one garbage-collected key. `gone` is true if its tombstone was removed, false if only
     /// its version vector was shortened.
-    pub(crate) fn collected(&self, gone: bool) {
+    pub(crate) fn count_gc_key(&self, gone: bool) {
         if gone {
             self.tombstones[2].inc();
         } else {
@@ -152,23 +152,23 @@ impl Background {
         }
     }
 
-    pub(crate) fn dropped(&self, records: u64) {
+    pub(crate) fn count_dropped_records(&self, records: u64) {
         self.dropped.inc_by(records);
     }
 
-    pub(super) fn show_tombstones(&self, live: u64, waiting: usize) {
+    pub(super) fn set_tombstone_gauges(&self, live: u64, waiting: usize) {
         self.tombstones[0].set(i64::try_from(live).unwrap_or(i64::MAX));
         self.tombstones[1].set(i64::try_from(waiting).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn show_feeds(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
+    pub(super) fn set_feed_gauges(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
         self.log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         self.log_oldest
             .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn show_share(&self, thousandths: u32) {
+    pub(super) fn set_time_share_gauge(&self, thousandths: u32) {
         self.share.set(i64::from(thousandths));
     }
 }

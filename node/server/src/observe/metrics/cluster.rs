@@ -20,7 +20,7 @@ use quorate_core::message::{ring::Progress, sync::PairReport};
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
 use quorate_wire::SiteLag;
 
-use super::family::{Label, family, single};
+use super::family::{Label, register_family, single};
 
 /// One label whose values are names of nodes or sites.
 type NameLabel = [(&'static str, String); 1];
@@ -69,8 +69,8 @@ pub(crate) struct ClusterState<'a> {
 impl ClusterMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let transfers =
-            family::<Gauge>(registry, "transfers_active", "Transfers not completed yet");
-        let moved = family::<Counter>(
+            register_family::<Gauge>(registry, "transfers_active", "Transfers not completed yet");
+        let moved = register_family::<Counter>(
             registry,
             "transfer_bytes",
             "Bytes received for changes of the ring",
@@ -110,10 +110,10 @@ impl ClusterMetrics {
             site_behind.clone(),
         );
         Self {
-            owned: family(registry, "ring_partitions_owned", "Partitions of this node"),
+            owned: register_family(registry, "ring_partitions_owned", "Partitions of this node"),
             transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
             transfer_bytes: moved.get_or_create(&[("direction", "in")]).clone(),
-            pairs: family(
+            pairs: register_family(
                 registry,
                 "antientropy_pairs",
                 "Peers, by the result of the last comparison",
@@ -154,12 +154,12 @@ impl ClusterMetrics {
         }
     }
 
-    pub(crate) fn show(&self, now: &ClusterState<'_>) {
+    pub(crate) fn update_gauges(&self, now: &ClusterState<'_>) {
         let ring = (now.config.epoch.get(), now.placements.to_vec());
         let mut counted = self.counted.lock().expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
-            let owned = partitions(now.config, now.me, now.placements);
+            let owned = count_partitions(now.config, now.me, now.placements);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
                 self.owned.get_or_create(&[("state", state)]).set(count);
             }
@@ -177,8 +177,8 @@ impl ClusterMetrics {
         self.transfers.set(i64::from(total.saturating_sub(done)));
         let total_bytes = self.transfer_bytes.inner();
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
-        self.show_pairs(now);
-        self.show_sites(now);
+        self.set_replica_pair_gauges(now);
+        self.set_site_gauges(now);
         let Expiry { own, ca } = now.expiry;
         for (certificate, end) in [("node", own), ("ca", ca)] {
             let end = i64::try_from(end).unwrap_or(i64::MAX);
@@ -194,7 +194,7 @@ impl ClusterMetrics {
         }
     }
 
-    fn show_sites(&self, now: &ClusterState<'_>) {
+    fn set_site_gauges(&self, now: &ClusterState<'_>) {
         self.site_lag.clear();
         self.site_behind.clear();
         for lag in now.site_lags {
@@ -209,7 +209,7 @@ impl ClusterMetrics {
         }
     }
 
-    fn show_pairs(&self, now: &ClusterState<'_>) {
+    fn set_replica_pair_gauges(&self, now: &ClusterState<'_>) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let count = |state, is: fn(&PairReport) -> bool| {
             let pairs = now.pairs.iter().filter(|pair| is(pair)).count();
@@ -237,7 +237,7 @@ impl ClusterMetrics {
 
 /// Counts the partitions that a node keeps, receives and gives up. During a resize of the ring, counts
 /// in the ring that has more partitions.
-fn partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
+fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
     let reading = config.reading();
     let other = config.other().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
@@ -292,11 +292,20 @@ mod tests {
         let new = NodeId::of_name("n2");
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert_eq!(partitions(&stable, old, &[Placement::new(1)]), [64, 0, 0]);
+        assert_eq!(
+            count_partitions(&stable, old, &[Placement::new(1)]),
+            [64, 0, 0]
+        );
         let moving = stable.moving(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
         for config in [&moving, &moving.switched(uuid)] {
-            assert_eq!(partitions(config, old, &[Placement::new(1)]), [0, 0, 128]);
-            assert_eq!(partitions(config, new, &[Placement::new(1)]), [0, 128, 0]);
+            assert_eq!(
+                count_partitions(config, old, &[Placement::new(1)]),
+                [0, 0, 128]
+            );
+            assert_eq!(
+                count_partitions(config, new, &[Placement::new(1)]),
+                [0, 128, 0]
+            );
         }
     }
 
@@ -322,10 +331,10 @@ mod tests {
         };
         for bytes in [100, 170] {
             now.received_bytes = bytes;
-            cluster.show(&now);
+            cluster.update_gauges(&now);
         }
         now.rtt = vec![("n3".to_owned(), 0.25)];
-        cluster.show(&now);
+        cluster.update_gauges(&now);
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();
         for line in [

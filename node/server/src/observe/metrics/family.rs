@@ -11,7 +11,11 @@ use prometheus_client::{
 pub(super) type Label = [(&'static str, &'static str); 1];
 
 /// Registers a family of series that differ in one label.
-pub(super) fn family<M>(registry: &mut Registry, name: &str, help: &str) -> Family<Label, M>
+pub(super) fn register_family<M>(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+) -> Family<Label, M>
 where
     M: Default + Clone + Send + Sync + Debug + 'static,
     Family<Label, M>: Metric,

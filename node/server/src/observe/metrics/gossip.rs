@@ -45,16 +45,16 @@ impl GossipMetrics {
         gossip
     }
 
-    pub(crate) fn sent(&self, kind: &Kind) {
-        self.sent[index(kind)].inc();
+    pub(crate) fn count_sent(&self, kind: &Kind) {
+        self.sent[kind_index(kind)].inc();
     }
 
-    pub(crate) fn received(&self, kind: &Kind) {
-        self.received[index(kind)].inc();
+    pub(crate) fn count_received(&self, kind: &Kind) {
+        self.received[kind_index(kind)].inc();
     }
 }
 
-const fn index(kind: &Kind) -> usize {
+const fn kind_index(kind: &Kind) -> usize {
     match kind {
         Kind::Ping(_) => 0,
         Kind::Ack(_) => 1,
@@ -75,9 +75,9 @@ mod tests {
     fn each_kind_is_counted_by_itself() {
         let mut registry = Registry::default();
         let gossip = GossipMetrics::new(&mut registry);
-        gossip.sent(&Kind::Ping(1));
-        gossip.received(&Kind::Pull);
-        gossip.received(&Kind::Pull);
+        gossip.count_sent(&Kind::Ping(1));
+        gossip.count_received(&Kind::Pull);
+        gossip.count_received(&Kind::Pull);
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();
         for line in [

@@ -7,7 +7,7 @@ use prometheus_client::{
 use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
 
-use super::family::{family, single};
+use super::family::{register_family, single};
 
 type OwnerLabel = [(&'static str, String); 1];
 
@@ -24,7 +24,8 @@ pub(crate) struct HintMetrics {
 
 impl HintMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let outcomes = family::<Counter>(registry, "hints_replayed", "Hints delivered or lost");
+        let outcomes =
+            register_family::<Counter>(registry, "hints_replayed", "Hints delivered or lost");
         let outcome = |outcome| outcomes.get_or_create(&[("outcome", outcome)]).clone();
         let mut gauges = |name, help| {
             let gauges = Family::<OwnerLabel, Gauge>::default();
@@ -54,17 +55,17 @@ impl HintMetrics {
         }
     }
 
-    pub(crate) fn stored(&self) {
+    pub(crate) fn count_stored(&self) {
         self.stored.inc();
     }
 
-    pub(crate) fn replayed(&self, well: bool) {
+    pub(crate) fn count_replayed(&self, well: bool) {
         self.replayed[usize::from(well)].inc();
     }
 
     /// Updates the hint gauges. The gauge of a replica that is missing from `kept` is cleared: no
     /// hints are held for it.
-    pub(crate) fn show(
+    pub(crate) fn update_gauges(
         &self,
         kept: &[(NodeId, HintTotals)],
         most: usize,

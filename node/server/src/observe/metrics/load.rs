@@ -76,7 +76,7 @@ impl Load {
     }
 
     /// Counts an answered request. Those of operators are left out: the dashboard sends them itself.
-    pub(crate) fn count(&self, op: Op, response: &Response, took: Duration) {
+    pub(crate) fn count_request(&self, op: Op, response: &Response, took: Duration) {
         let (requests, times) = match op {
             Op::Get => (&self.reads, Some(&self.read_times)),
             Op::Put | Op::Delete => (&self.writes, Some(&self.write_times)),
@@ -102,7 +102,7 @@ impl Load {
     }
 
     /// Returns the counts since the last call, as the report about `second`.
-    pub(crate) fn take(&self, second: u64) -> LoadReport {
+    pub(crate) fn take_report(&self, second: u64) -> LoadReport {
         let take = |count: &AtomicU32| count.swap(0, Ordering::Relaxed);
         let used = |times: &[AtomicU32]| {
             let bins = (0..BINS).zip(times.iter().map(take));
@@ -121,9 +121,9 @@ impl Load {
     }
 
     /// Adds a report to the history, and forgets the seconds that are too far from the second `now`.
-    pub(crate) fn record(&self, now: u64, from: NodeId, report: &LoadReport) {
+    pub(crate) fn record_report(&self, now: u64, from: NodeId, report: &LoadReport) {
         let kept = now.saturating_sub(KEPT_SECONDS)..=now + AHEAD_SECONDS;
-        let mut history = self.locked();
+        let mut history = self.lock_history();
         let is_new = !history.contains_key(&report.second);
         let sum = history.entry(report.second).or_default();
         let [reads, writes, others] = [report.reads, report.writes, report.others].map(u64::from);
@@ -142,10 +142,10 @@ impl Load {
 
     /// Returns a copy of the history, by Unix time.
     pub(crate) fn history(&self) -> BTreeMap<u64, ClusterSecond> {
-        self.locked().clone()
+        self.lock_history().clone()
     }
 
-    fn locked(&self) -> MutexGuard<'_, BTreeMap<u64, ClusterSecond>> {
+    fn lock_history(&self) -> MutexGuard<'_, BTreeMap<u64, ClusterSecond>> {
         self.history.lock().expect("a panic ends the process")
     }
 }
@@ -207,16 +207,16 @@ mod tests {
         let slow = Load::new();
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for _ in 0..97 {
-            fast.count(Op::Get, &got(), Duration::from_micros(300));
+            fast.count_request(Op::Get, &got(), Duration::from_micros(300));
         }
         for _ in 0..3 {
-            slow.count(Op::Get, &got(), Duration::from_millis(50));
+            slow.count_request(Op::Get, &got(), Duration::from_millis(50));
         }
-        slow.count(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
-        slow.count(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
-        slow.count(Op::Admin, &error(ErrorCode::Denied), Duration::ZERO);
-        fast.record(8, NodeId::new(1), &fast.take(7));
-        fast.record(8, NodeId::new(2), &slow.take(7));
+        slow.count_request(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
+        slow.count_request(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
+        slow.count_request(Op::Admin, &error(ErrorCode::Denied), Duration::ZERO);
+        fast.record_report(8, NodeId::new(1), &fast.take_report(7));
+        fast.record_report(8, NodeId::new(2), &slow.take_report(7));
 
         let sum = &fast.history()[&7];
         assert_eq!((sum.reads, sum.writes, sum.others), (100, 1, 1));
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(sum.read_times.percentile(50), Some(288));
         assert_eq!(sum.read_times.percentile(99), Some(53_248));
         assert_eq!(sum.write_times.percentile(50), None);
-        assert_eq!(slow.take(0), LoadReport::default());
+        assert_eq!(slow.take_report(0), LoadReport::default());
     }
 
     #[test]
@@ -243,7 +243,7 @@ mod tests {
     fn the_history_is_bounded_whatever_the_clocks_say() {
         let load = Load::new();
         for second in (0..2_000).chain([u64::MAX]) {
-            load.record(1_000, NodeId::new(1), &load.take(second));
+            load.record_report(1_000, NodeId::new(1), &load.take_report(second));
         }
         let kept = 1_000 - KEPT_SECONDS..=1_000 + AHEAD_SECONDS;
         assert!(load.history().into_keys().eq(kept));

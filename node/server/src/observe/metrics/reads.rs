@@ -3,7 +3,7 @@
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use quorate_core::cluster::hedging::Hedging;
 
-use super::family::family;
+use super::family::register_family;
 
 /// The metrics of reads.
 #[derive(Debug)]
@@ -18,10 +18,10 @@ pub(crate) struct Reads {
 impl Reads {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let help = "Reads with a slow replica: another one was asked, or the budget was spent";
-        let hedges = family::<Counter>(registry, "hedged_reads", help);
+        let hedges = register_family::<Counter>(registry, "hedged_reads", help);
         let outcome = |outcome| hedges.get_or_create(&[("outcome", outcome)]).clone();
         let help = "Records that queries have examined, had to read one by one, and found";
-        let records = family::<Counter>(registry, "query_records", help);
+        let records = register_family::<Counter>(registry, "query_records", help);
         Self {
             queried: ["examined", "read", "found"]
                 .map(|what| records.get_or_create(&[("what", what)]).clone()),
@@ -31,13 +31,13 @@ impl Reads {
     }
 
     /// Counts the records of a page: examined, read one by one, and found.
-    pub(crate) fn queried(&self, counts: [u64; 3]) {
+    pub(crate) fn count_query_records(&self, counts: [u64; 3]) {
         for (counter, count) in self.queried.iter().zip(counts) {
             counter.inc_by(count);
         }
     }
 
-    pub(super) fn show(&self, hedging: &Hedging) {
+    pub(super) fn update_hedge_counters(&self, hedging: &Hedging) {
         for (counter, now) in [
             (&self.hedged, hedging.hedged()),
             (&self.denied, hedging.denied()),

@@ -42,7 +42,7 @@ fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
     let Handler::Subscription(change) = spec.handler else {
         panic!("{command} changes no subscription");
     };
-    let replies = subscriber.run(spec.name, change, &words[1..]);
+    let replies = subscriber.change_subscriptions(spec.name, change, &words[1..]);
     replies
         .unwrap_or_else(|error| vec![error])
         .iter()
@@ -74,8 +74,10 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
     assert_eq!(run(&mut one, "psubscribe [ac]*"), ["psubscribe [ac]* 3"]);
     assert_eq!(run(&mut one, "ssubscribe a"), ["ssubscribe a 1"]);
     assert!(
-        one.refusal(lookup(b"get").unwrap()).is_some()
-            && one.refusal(lookup(b"ping").unwrap()).is_none()
+        one.subscribed_mode_error(lookup(b"get").unwrap()).is_some()
+            && one
+                .subscribed_mode_error(lookup(b"ping").unwrap())
+                .is_none()
     );
     let other = subscribed(&channels, "subscribe a");
     for (question, answer) in [
@@ -86,7 +88,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
         ("shardnumsub a b", "a 1 b 0"),
     ] {
         assert_eq!(
-            shown(&channels.describe("app", &words(question)).await.unwrap()),
+            shown(&channels.on_pubsub("app", &words(question)).await.unwrap()),
             answer
         );
     }
@@ -98,7 +100,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
         ..message("a", "2")
     };
     assert_eq!(channels.deliver("app", sharded).await, 1);
-    assert_eq!(shown(&one.message().await), "message a 1");
+    assert_eq!(shown(&one.next_message().await), "message a 1");
     let last = [
         "pmessage [ac]* a 1",
         "smessage a 2",
@@ -110,7 +112,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
     one.reset();
     assert!(
         !one.is_subscribed()
-            && one.refusal(lookup(b"get").unwrap()).is_none()
+            && one.subscribed_mode_error(lookup(b"get").unwrap()).is_none()
             && channels.is_unused()
     );
 }
@@ -145,11 +147,11 @@ async fn replies_that_are_not_written_count_as_unread() {
     let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
     let mut unwritten = Vec::new();
     while channels.deliver("app", message("a", vec![0; MIB])).await == 2 {
-        reader.message().await;
-        unwritten.push(stuck.message().await);
+        reader.next_message().await;
+        unwritten.push(stuck.next_message().await);
         assert!(unwritten.len() <= 8);
     }
-    assert!(stuck.overflowed().is_cancelled() && !reader.overflowed().is_cancelled());
+    assert!(stuck.overflow_token().is_cancelled() && !reader.overflow_token().is_cancelled());
 }
 
 #[tokio::test]
@@ -166,7 +168,7 @@ async fn a_full_node_disconnects_those_with_old_messages() {
             .deliver("app", message(&number.to_string(), vec![0; MIB / 4]))
             .await;
     }
-    let is_open = |subscriber: &Subscriber| !subscriber.overflowed().is_cancelled();
+    let is_open = |subscriber: &Subscriber| !subscriber.overflow_token().is_cancelled();
     assert!(stuck.iter().all(is_open));
     assert_eq!(
         channels.deliver("app", message("all", vec![0; MIB])).await,

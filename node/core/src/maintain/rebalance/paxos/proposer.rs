@@ -45,7 +45,7 @@ pub(crate) struct Proposer {
 
 impl Proposer {
     /// Returns a proposer of the value `wanted` for `epoch`, which needs `quorum` of the voters.
-    /// [`begin`](Self::begin) starts the first ballot.
+    /// [`begin_ballot`](Self::begin_ballot) starts the first ballot.
     pub(crate) fn new(
         epoch: u64,
         voters: Vec<NodeId>,
@@ -69,12 +69,12 @@ impl Proposer {
     }
 
     /// The value that this proposer wants, chosen or not.
-    pub(crate) const fn wanted(&self) -> &Bytes {
+    pub(crate) const fn own_value(&self) -> &Bytes {
         &self.wanted
     }
 
     /// Starts the next ballot, above every ballot seen so far.
-    pub(crate) fn begin(&mut self) -> Ballot {
+    pub(crate) fn begin_ballot(&mut self) -> Ballot {
         self.ballot.round = self.ballot.round.max(self.beat) + 1;
         self.step = BallotStep::Preparing(BTreeMap::new());
         self.ballot
@@ -82,7 +82,7 @@ impl Proposer {
 
     /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
     /// answered.
-    pub(crate) fn open(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
+    pub(crate) fn pending_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
         let silent = |known: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
             voters.filter(|node| !known(node)).collect()
@@ -101,7 +101,7 @@ impl Proposer {
     }
 
     /// Handles a voter's answer.
-    pub(crate) fn vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> ProposerStep {
+    pub(crate) fn on_vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> ProposerStep {
         if ballot != self.ballot || !self.voters.contains(&from) {
             return ProposerStep::Wait;
         }

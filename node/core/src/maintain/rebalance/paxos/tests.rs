@@ -79,7 +79,7 @@ impl World {
             let voters = (0..3).map(NodeId::new).collect();
             Proposer::new(2, voters, 2, wanted.into(), own)
         });
-        let ballot = proposer.begin();
+        let ballot = proposer.begin_ballot();
         for voter in 0..3 {
             self.said.push((voter, Said::Prepare(at, ballot)));
         }
@@ -159,7 +159,7 @@ impl World {
                 let Some(proposer) = &mut self.proposers[to] else {
                     return;
                 };
-                match proposer.vote(from, ballot, vote) {
+                match proposer.on_vote(from, ballot, vote) {
                     ProposerStep::Propose(ballot, value) => {
                         let entry = (value.clone(), BTreeSet::new());
                         self.accepts.insert(ballot, entry);

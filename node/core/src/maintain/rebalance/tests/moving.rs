@@ -138,7 +138,7 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     let record = fixture.raw(&key).expect("it is stored");
     let mut hasher = Hasher::new(&fixture.node.shared.cluster.context_key, node(9));
     let store_key = record_key.store_key();
-    let hash = hasher.stored(&store_key, &record);
+    let hash = hasher.hash_stored_bytes(&store_key, &record);
     for (held, expected) in [(hash ^ 1, 1), (hash, 0)] {
         let kind = RangeKind::Transfer {
             held: [held].into(),

@@ -49,7 +49,7 @@ enum PendingWork {
 }
 
 /// Returns the subtrees whose local hashes differ from the peer's.
-pub(super) fn sums(
+pub(super) fn differing_subtrees(
     trees: &Trees<'_>,
     from: NodeId,
     placement: Placement,
@@ -79,7 +79,7 @@ pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
 impl PendingAnswer {
     /// Starts listing or summing up the keys of these Merkle leaves. Skips leaves that the two nodes do not
     /// both own.
-    pub(super) fn leaves(
+    pub(super) fn start_leaf_scan(
         cx: &mut Cx<'_>,
         trees: &Trees<'_>,
         (from, rpc): (NodeId, RpcId),
@@ -95,11 +95,11 @@ impl PendingAnswer {
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
         leaves.truncate(BatchLimits::FAR.leaves);
-        let ticket = cx.out.ticket();
+        let ticket = cx.out.new_ticket();
         let width = batch_limits(cx.cluster, from).leaves_scanned;
         let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted, width);
         let Some(command) = command else {
-            send(cx, from, rpc, list(scan));
+            send(cx, from, rpc, leaf_scan_reply(scan));
             return None;
         };
         cx.out.scan(Purpose::Trees, command);
@@ -114,7 +114,7 @@ impl PendingAnswer {
     }
 
     /// Starts reading the records that the peer has asked for.
-    pub(super) fn pull(
+    pub(super) fn start_pull_reads(
         cx: &mut Cx<'_>,
         from: NodeId,
         rpc: RpcId,
@@ -137,7 +137,7 @@ impl PendingAnswer {
     }
 
     /// Starts merging the records that the peer has sent.
-    pub(super) fn push(
+    pub(super) fn start_push_merges(
         cx: &mut Cx<'_>,
         from: NodeId,
         rpc: RpcId,
@@ -173,7 +173,7 @@ impl PendingAnswer {
     }
 
     /// Records the result of reading or merging one record for this answer.
-    pub(super) fn done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
+    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
         match &mut self.making {
             PendingWork::Pull {
                 open,
@@ -216,7 +216,7 @@ impl PendingAnswer {
 
     /// Handles a page of the store. Returns `None` if the page belongs to another scan, else
     /// whether the key list is complete.
-    pub(super) fn scanned(
+    pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
@@ -231,7 +231,9 @@ impl PendingAnswer {
             return None;
         }
         let hasher = trees.forest.hasher();
-        let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) else {
+        let Some(command) =
+            scan.on_page_scanned(ticket, items, more, hasher, &cx.cluster.catalogue)
+        else {
             for record_key in std::mem::take(&mut scan.damaged) {
                 cx.submit_for(Caller::Nobody, &record_key, Job::Read);
             }
@@ -242,7 +244,7 @@ impl PendingAnswer {
     }
 
     /// Returns true once the replica has finished all jobs of this answer.
-    pub(super) fn finished(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         match &self.making {
             PendingWork::Leaves { .. } => false,
             PendingWork::Pull { open, .. } | PendingWork::Push { open, .. } => *open == 0,
@@ -251,14 +253,14 @@ impl PendingAnswer {
 
     pub(super) fn into_message(self) -> TreeMessage {
         match self.making {
-            PendingWork::Leaves { scan, .. } => list(*scan),
+            PendingWork::Leaves { scan, .. } => leaf_scan_reply(*scan),
             PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
             PendingWork::Push { failed, .. } => TreeMessage::Pushed { failed },
         }
     }
 }
 
-fn list(scan: LeafScan) -> TreeMessage {
+fn leaf_scan_reply(scan: LeafScan) -> TreeMessage {
     if let Wanted::Sums(..) = scan.wanted {
         let chunks = scan.chunks.iter().filter(|_| !scan.blind);
         let sums = chunks.map(|(_, sum)| *sum).collect();

@@ -34,7 +34,7 @@ impl Layout {
                 if member.id == me {
                     continue;
                 }
-                let spans = common(ring, *placement, me, member.id);
+                let spans = shared_spans(ring, *placement, me, member.id);
                 if !spans.is_empty() {
                     self.domains.insert((member.id, *placement), spans);
                 }
@@ -90,7 +90,7 @@ fn are_partners(
 }
 
 /// Returns the spans of Merkle leaves that two nodes compare, with adjacent spans joined.
-pub(super) fn common(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
+pub(super) fn shared_spans(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
     let count = ring.partitions().count();
     let width = LEAF_BITS - count.trailing_zeros();
     let mut spans: Vec<Span> = Vec::new();
@@ -125,8 +125,8 @@ mod tests {
             let mut leaves = 0_u64;
             for (at, a) in ids.iter().enumerate() {
                 for b in &ids[at + 1..] {
-                    let spans = common(&ring, Placement::new(n), *a, *b);
-                    assert_eq!(spans, common(&ring, Placement::new(n), *b, *a));
+                    let spans = shared_spans(&ring, Placement::new(n), *a, *b);
+                    assert_eq!(spans, shared_spans(&ring, Placement::new(n), *b, *a));
                     assert!(spans.windows(2).all(|pair| pair[0].end < pair[1].first));
                     let here = spans.iter().map(|span| u64::from(span.end - span.first));
                     leaves += here.sum::<u64>();

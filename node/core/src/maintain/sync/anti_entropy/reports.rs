@@ -18,7 +18,13 @@ use crate::{
 };
 
 impl AntiEntropy {
-    pub(super) fn roots(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, compare: bool) {
+    pub(super) fn on_roots_request(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        compare: bool,
+    ) {
         let now = cx.now.mono;
         if compare {
             self.repair_seq += 1;
@@ -32,14 +38,14 @@ impl AntiEntropy {
             ready: self.is_ready() && cx.replica.hints().is_complete(),
             hints: cx.replica.hints().count() as u64,
             repair_seq: self.repair_seq,
-            pairs: self.pairs(cx.cluster.me, now),
+            pairs: self.pair_reports(cx.cluster.me, now),
         });
         cx.out
             .send(from, Class::Control, Message::Tree { id, body });
     }
 
     /// The state of synchronisation with each peer.
-    pub(crate) fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
+    pub(crate) fn pair_reports(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
         let report = |((peer, placement), pair): (&PairKey, &Pair)| {
             let domain = self.layout.shared_leaves((*peer, *placement));
             let trie = self.forest.trie(*placement);
@@ -62,7 +68,7 @@ impl AntiEntropy {
 
     /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
     /// During a network partition, each side must know this by itself.
-    pub(super) fn agreed(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
+    pub(super) fn record_peer_agreement(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started);
         if let (Some(pair), Some(after_start)) =

@@ -27,7 +27,7 @@ use crate::{
         event::{Event, Mark},
         outbox::Purpose,
     },
-    maintain::sync::merkle::leaves::{LeafScan, Wanted, compare},
+    maintain::sync::merkle::leaves::{LeafScan, Wanted, diff_key_lists},
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{BatchLimits, Branch, Differing, KeyRange, LeafKey, TreeMessage, TreeReadiness},
@@ -87,7 +87,7 @@ impl RecordSizes {
     }
 
     /// Returns how many records probably fit into `room` bytes. One, until a record is known.
-    fn fitting(&self, room: usize) -> usize {
+    fn records_that_fit(&self, room: usize) -> usize {
         let mean = self.bytes.checked_div(self.count);
         mean.map_or(1, |mean| room / (mean + 1) + 1)
     }
@@ -231,7 +231,7 @@ impl Session {
     }
 
     /// Returns the session's next timeout. `None` while the session waits for the local store.
-    pub(super) fn wake(&self) -> Option<Instant> {
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
         match &self.asked {
             Some(asked) => Some(asked.until),
             None if self.is_waiting() => None,
@@ -265,9 +265,11 @@ impl Session {
         }
         while !self.is_waiting() && self.paused_until <= now {
             let outcome = match &self.phase {
-                SessionPhase::Compare => self.compare(cx, trees),
-                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => self.list(cx),
-                SessionPhase::Move { .. } => self.transfer(cx),
+                SessionPhase::Compare => self.compare_hashes(cx, trees),
+                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
+                    self.request_listing(cx)
+                }
+                SessionPhase::Move { .. } => self.transfer_next_batch(cx),
             };
             if outcome != SessionStatus::Going {
                 return outcome;
@@ -276,7 +278,7 @@ impl Session {
         SessionStatus::Going
     }
 
-    fn compare(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
         if self.continue_batch(trees) {
             return SessionStatus::Going;
         }
@@ -310,7 +312,7 @@ impl Session {
             branches: branches.collect(),
             doubtful: std::mem::take(&mut self.doubtful),
         };
-        self.ask(cx, message);
+        self.send_request(cx, message);
         SessionStatus::Going
     }
 
@@ -357,7 +359,7 @@ impl Session {
         // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
         // write came in between. Rescan the leaves.
         for leaf in &batch.equal {
-            trees.forest.doubt(*leaf);
+            trees.forest.mark_for_rescan(*leaf);
             self.doubtful.push(*leaf);
         }
         self.doubtful.truncate(BatchLimits::NEAR.leaves);
@@ -372,7 +374,7 @@ impl Session {
     }
 
     /// Asks the peer for its keys or sums, or starts to read this node's.
-    fn list(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+    fn request_listing(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
         let placement = self.placement;
@@ -384,7 +386,7 @@ impl Session {
                 theirs: None,
             } => {
                 let range = range.clone();
-                self.ask(
+                self.send_request(
                     cx,
                     TreeMessage::AskLeaves {
                         epoch,
@@ -408,7 +410,7 @@ impl Session {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
                 cx.out.event(Event::Reached(Mark::LeafWalked));
-                self.ask(
+                self.send_request(
                     cx,
                     TreeMessage::AskChunks {
                         placement,
@@ -421,20 +423,20 @@ impl Session {
             }
             SessionPhase::Compare | SessionPhase::Move { .. } => return SessionStatus::Going,
         };
-        let ticket = cx.out.ticket();
+        let ticket = cx.out.new_ticket();
         let width = self.batch_limits.leaves_scanned;
         match LeafScan::start(ticket, placement, leaves, range, wanted, width) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
                 cx.out.scan(Purpose::Trees, command);
             }
-            (scan, None) => self.listed(scan),
+            (scan, None) => self.on_own_listing(scan),
         }
         SessionStatus::Going
     }
 
     /// Goes on with this node's keys or sums.
-    fn listed(&mut self, scan: LeafScan) {
+    fn on_own_listing(&mut self, scan: LeafScan) {
         match &mut self.phase {
             SessionPhase::Chunks { own, .. } => *own = scan.chunks,
             SessionPhase::Leaves { range, theirs } => {
@@ -495,7 +497,7 @@ impl Session {
                 |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
             &list.entries[..list.entries.partition_point(counts)]
         });
-        let mut found = compare(own, theirs);
+        let mut found = diff_key_lists(own, theirs);
         batch.equal.retain(|leaf| !found.leaves.contains(leaf));
         if lists.iter().any(|list| list.blind) {
             // Damage has left one node's key list incomplete. That node may hold a newer state of an
@@ -524,7 +526,7 @@ impl Session {
     }
 
     /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
-    fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+    fn transfer_next_batch(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
         let batch_limits = self.batch_limits;
         let SessionPhase::Move {
             pulls,
@@ -537,19 +539,21 @@ impl Session {
             return SessionStatus::Going;
         };
         if !pulls.is_empty() {
-            let fitting = self.sizes.fitting(batch_limits.batch_bytes);
+            let fitting = self.sizes.records_that_fit(batch_limits.batch_bytes);
             let count = fitting.clamp(BatchLimits::NEAR.batch_keys, batch_limits.batch_keys);
             let record_keys = pulls.iter().take(count).cloned().collect();
-            self.ask(cx, TreeMessage::Pull { record_keys });
+            self.send_request(cx, TreeMessage::Pull { record_keys });
         } else if !push_batch.is_empty()
             && (pushes.is_empty()
                 || *batch_bytes >= batch_limits.batch_bytes
                 || push_batch.len() >= batch_limits.batch_keys)
         {
             let records = push_batch.clone();
-            self.ask(cx, TreeMessage::Push { records });
+            self.send_request(cx, TreeMessage::Push { records });
         } else if !pushes.is_empty() {
-            let fitting = self.sizes.fitting(batch_limits.batch_bytes - *batch_bytes);
+            let fitting = self
+                .sizes
+                .records_that_fit(batch_limits.batch_bytes - *batch_bytes);
             let wanted = fitting.min(batch_limits.batch_keys - push_batch.len());
             *open = wanted.min(batch_limits.records_read).min(pushes.len());
             for record_key in pushes.drain(..*open) {
@@ -561,8 +565,8 @@ impl Session {
         SessionStatus::Going
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        let rpc = cx.out.new_handle().rpc();
+    fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
+        let rpc = cx.out.new_handle().first_rpc_id();
         let now = cx.now.mono;
         self.asked = Some(PendingRequest {
             rpc,
@@ -581,11 +585,11 @@ impl Session {
     }
 
     /// Returns true if the session waits for the answer with this sender and id.
-    pub(super) fn expects(&self, from: NodeId, id: RpcId) -> bool {
+    pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
         self.peer == from && self.asked.as_ref().is_some_and(|asked| asked.rpc == id)
     }
 
-    pub(super) fn answer(
+    pub(super) fn on_reply(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
@@ -597,7 +601,7 @@ impl Session {
         let now = cx.now.mono;
         let travel = cx.cluster.gossip.round_trip(self.peer);
         let took = now.since(asked.sent).saturating_sub(travel);
-        self.paused_until = now + cx.governor.pause_for(Work::Compare, took);
+        self.paused_until = now + cx.governor.pause_after_step(Work::Compare, took);
         self.tally.moved_bytes += answer.weight() as u64;
         if matches!(answer, TreeMessage::Leaves { .. }) {
             self.resize_batches(took, rpc_timeout(cx, self.peer, 0));
@@ -606,7 +610,7 @@ impl Session {
             TreeMessage::Sums {
                 readiness: TreeReadiness::Ready,
                 differing,
-            } => self.descend(trees, &differing),
+            } => self.queue_differing_children(trees, &differing),
             TreeMessage::Sums { readiness, .. } => SessionStatus::Failed(match readiness {
                 TreeReadiness::OtherRing => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
@@ -631,9 +635,9 @@ impl Session {
                 SessionStatus::Going
             }
             TreeMessage::Chunks { sums } => self.compare_chunks(&sums),
-            TreeMessage::Pulled { records } => self.merge(cx, records),
+            TreeMessage::Pulled { records } => self.merge_pulled(cx, records),
             TreeMessage::Pushed { failed } => {
-                self.pushed(failed);
+                self.on_push_reply(failed);
                 SessionStatus::Going
             }
             TreeMessage::Ask { .. }
@@ -659,7 +663,11 @@ impl Session {
     }
 
     /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
-    fn descend(&mut self, trees: &Trees<'_>, differing: &[Differing]) -> SessionStatus {
+    fn queue_differing_children(
+        &mut self,
+        trees: &Trees<'_>,
+        differing: &[Differing],
+    ) -> SessionStatus {
         let empty = Trie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
         let domain = trees.layout.shared_leaves((self.peer, self.placement));
@@ -686,7 +694,7 @@ impl Session {
         SessionStatus::Going
     }
 
-    fn merge(
+    fn merge_pulled(
         &mut self,
         cx: &mut Cx<'_>,
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
@@ -728,7 +736,7 @@ impl Session {
 
     /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
     /// to push.
-    pub(super) fn done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
+    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
         let SessionPhase::Move {
             push_batch,
             batch_bytes,
@@ -765,7 +773,7 @@ impl Session {
         }
     }
 
-    fn pushed(&mut self, failed: u32) {
+    fn on_push_reply(&mut self, failed: u32) {
         let SessionPhase::Move {
             push_batch,
             batch_bytes,
@@ -784,7 +792,7 @@ impl Session {
     }
 
     /// Handles a page of local keys. Returns false if this session did not request the page.
-    pub(super) fn scanned(
+    pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
@@ -797,7 +805,9 @@ impl Session {
         };
         self.read_for += cx.now.mono.since(since).min(READ_COUNTED_MAX);
         let hasher = trees.forest.hasher();
-        if let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) {
+        if let Some(command) =
+            scan.on_page_scanned(ticket, items, more, hasher, &cx.cluster.catalogue)
+        {
             self.own_scan = Some((ticket, cx.now.mono, scan));
             cx.out.scan(Purpose::Trees, command);
             return true;
@@ -805,7 +815,7 @@ impl Session {
         for record_key in std::mem::take(&mut scan.damaged) {
             cx.submit_for(Caller::Nobody, &record_key, Job::Read);
         }
-        self.listed(scan);
+        self.on_own_listing(scan);
         true
     }
 }

@@ -95,7 +95,7 @@ enum Reach {
 impl Scan {
     /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
     /// no longer be exact, or would take too much memory.
-    fn follow(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
+    fn track_write(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
         if !(self.span.first..self.span.end).contains(&leaf_of(record_key.token)) {
             return true;
         }
@@ -112,7 +112,7 @@ impl Scan {
         }
     }
 
-    fn reach(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
+    fn advance_past_page(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
         let last = items.as_ref().ok().and_then(|items| items.last());
         let search = match (last, self.search) {
             (Some((last, _)), search) if more || search.is_some() => {
@@ -155,7 +155,7 @@ impl Scan {
             end: middle(search),
             ..search
         };
-        Reach::Further(page(self.ticket, self.start.clone(), before))
+        Reach::Further(page_command(self.ticket, self.start.clone(), before))
     }
 }
 
@@ -243,8 +243,8 @@ impl Forest {
     }
 
     /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
-    pub(crate) fn is_sure(&self) -> bool {
-        self.is_built() && !self.has_work() && self.unknown_buckets.is_none()
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.is_built() && !self.has_leaves_to_scan() && self.unknown_buckets.is_none()
     }
 
     /// Returns true if the store command with this ticket belongs to the current scan.
@@ -259,16 +259,16 @@ impl Forest {
     }
 
     /// True if leaves wait to be scanned.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_leaves_to_scan(&self) -> bool {
         !self.is_built() || !self.unread.is_empty() || !self.doubts.is_empty()
     }
 
-    pub(crate) const fn doubts(&self) -> usize {
+    pub(crate) const fn rescan_count(&self) -> usize {
         self.unread.len() + self.doubts.len()
     }
 
     /// Marks a leaf to be scanned again.
-    pub(crate) fn doubt(&mut self, leaf: u32) {
+    pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
         if self.is_loading() {
             self.unread.insert(leaf);
         } else if leaf < self.frontier {
@@ -278,13 +278,13 @@ impl Forest {
 
     /// Restarts the audit, the background check of hashes against records, at the first leaf. A page
     /// that the audit is still reading will be ignored.
-    pub(crate) fn rewind(&mut self) {
+    pub(crate) fn restart_audit(&mut self) {
         self.cursor = 0;
         self.scan.take_if(|scan| scan.reason == Reason::Audit);
     }
 
     /// The part of the token space that the current background scan has covered, in millionths.
-    pub(crate) fn reached_millionths(&self) -> u32 {
+    pub(crate) fn scanned_millionths(&self) -> u32 {
         let leaves = u64::from(if self.is_built() {
             self.cursor
         } else {
@@ -295,22 +295,22 @@ impl Forest {
 
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
     /// dropped, and rescans the leaves that held records of an unknown bucket.
-    fn learn(&mut self, catalogue: &Catalogue) {
-        self.forget_dropped(catalogue);
+    fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
+        self.forget_dropped_buckets(catalogue);
         let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
         if let Some((_, leaves)) = self.unknown_buckets.take_if(known) {
             self.scan = None;
-            let mut next = leaves.next(0);
+            let mut next = leaves.first_at_or_after(0);
             while let Some(leaf) = next {
                 self.unread.insert(leaf);
-                next = leaves.next(leaf + 1);
+                next = leaves.first_at_or_after(leaf + 1);
             }
         }
     }
 
     /// Begins to rebuild the tries if they include records of a bucket that was dropped, or has another
     /// placement now.
-    fn forget_dropped(&mut self, catalogue: &Catalogue) {
+    fn forget_dropped_buckets(&mut self, catalogue: &Catalogue) {
         let before = self.placements.len();
         self.placements
             .retain(|id, placement| catalogue.placement(*id) == Some(*placement));
@@ -327,7 +327,7 @@ impl Forest {
 
     /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
     /// if the bucket was dropped, or is unknown.
-    fn placement(
+    fn resolve_placement(
         &mut self,
         bucket: BucketId,
         leaf: u32,
@@ -353,24 +353,24 @@ impl Forest {
     }
 
     /// Updates the hash of the leaf that holds a changed record.
-    fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
+    fn on_record_changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
         let RecordChange { location, old, new } = change;
         let record_key = &location.key;
         let leaf = leaf_of(record_key.token);
         let is_readable = !matches!(old, Held::Unreadable);
-        let old = self.hasher.held(record_key, old);
-        let new = self.hasher.held(record_key, new);
+        let old = self.hasher.hash_record(record_key, old);
+        let new = self.hasher.hash_record(record_key, new);
         // A scan that cannot follow the change begins again later.
         self.scan
-            .take_if(|scan| !scan.follow(record_key, is_readable.then_some(old), new));
+            .take_if(|scan| !scan.track_write(record_key, is_readable.then_some(old), new));
         if self.frontier <= leaf {
             return;
         }
         if !is_readable {
             // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
-            self.doubt(leaf);
+            self.mark_for_rescan(leaf);
         }
-        if let Some(placement) = self.placement(record_key.bucket, leaf, catalogue) {
+        if let Some(placement) = self.resolve_placement(record_key.bucket, leaf, catalogue) {
             let trie = self.tries.entry(placement).or_default();
             trie.add(leaf, new.wrapping_sub(old));
         } else {
@@ -381,18 +381,25 @@ impl Forest {
     /// Starts the next scan, and returns its first store command. Leaves that may be wrong or were
     /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
     /// nothing to scan.
-    pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
+    pub(crate) fn begin_scan(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
         if self.is_scanning() {
             return None;
         }
         if let Some(scan) = &mut self.scan {
             scan.ticket = ticket;
             scan.is_paused = false;
-            return Some(page(ticket, scan.start.clone(), scan.span));
+            return Some(page_command(ticket, scan.start.clone(), scan.span));
         }
         let all = |first| Span { first, end: LEAVES };
-        let unread = self.unread.next(0).map(|leaf| (Reason::Unread, leaf));
-        let again = || self.doubts.next(0).map(|leaf| (Reason::Doubt, leaf));
+        let unread = self
+            .unread
+            .first_at_or_after(0)
+            .map(|leaf| (Reason::Unread, leaf));
+        let again = || {
+            self.doubts
+                .first_at_or_after(0)
+                .map(|leaf| (Reason::Doubt, leaf))
+        };
         let (reason, span) = match unread.or_else(again) {
             Some((reason, first)) => {
                 let end = first + 1;
@@ -402,8 +409,8 @@ impl Forest {
             None if audit => (Reason::Audit, all(self.cursor)),
             None => return None,
         };
-        let start = edge(span.first);
-        let command = page(ticket, start.clone(), span);
+        let start = leaf_start_key(span.first);
+        let command = page_command(ticket, start.clone(), span);
         self.scan = Some(Scan {
             ticket,
             reason,
@@ -419,7 +426,7 @@ impl Forest {
     }
 
     /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
-    pub(crate) fn scanned(
+    pub(crate) fn on_page_scanned(
         &mut self,
         ticket: Ticket,
         items: ScanResult<'_>,
@@ -429,16 +436,16 @@ impl Forest {
     ) -> PageFindings {
         // Forget dropped buckets first. Otherwise the audit would report their missing records as
         // wrong hashes.
-        self.forget_dropped(catalogue);
+        self.forget_dropped_buckets(catalogue);
         let mut progress = PageFindings::default();
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
         };
         progress.is_first =
-            matches!(open.reason, Reason::First | Reason::Audit) && open.start == edge(0);
+            matches!(open.reason, Reason::First | Reason::Audit) && open.start == leaf_start_key(0);
         if let Ok(items) = items {
             for (store_key, value) in items {
-                self.take(
+                self.inspect_record(
                     &mut open,
                     store_key,
                     value,
@@ -448,9 +455,9 @@ impl Forest {
                 );
             }
         }
-        let (end, blind) = match open.reach(items, more) {
+        let (end, blind) = match open.advance_past_page(items, more) {
             Reach::Paused(last) => {
-                self.pass(&mut open, last, replica);
+                self.pause_within_leaf(&mut open, last, replica);
                 self.scan = Some(open);
                 return progress;
             }
@@ -470,7 +477,7 @@ impl Forest {
             self.listed = end;
             progress.complete_below = Some(end);
         }
-        let corrected = self.take_over(open, span, blind, replica, catalogue);
+        let corrected = self.replace_leaf_hashes(open, span, blind, replica, catalogue);
         match reason {
             Reason::First => self.frontier = end,
             Reason::Unread => {}
@@ -481,12 +488,12 @@ impl Forest {
             }
         }
         progress.round = end == LEAVES && matches!(reason, Reason::First | Reason::Audit);
-        self.unread.clear(span);
-        self.doubts.clear(span);
+        self.unread.remove_span(span);
+        self.doubts.remove_span(span);
         progress
     }
 
-    fn take(
+    fn inspect_record(
         &mut self,
         scan: &mut Scan,
         store_key: &Bytes,
@@ -501,8 +508,8 @@ impl Forest {
         if catalogue.is_dropped(record_key.bucket) {
             return told.dropped.push(record_key);
         }
-        let held = replica.decoded(&(&record_key).into(), value);
-        let hash = self.hasher.held(&record_key, &held);
+        let held = replica.decode_with_cache(&(&record_key).into(), value);
+        let hash = self.hasher.hash_record(&record_key, &held);
         if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
             told.mortal.push((record_key.clone(), at_ms));
         }
@@ -518,7 +525,7 @@ impl Forest {
     }
 
     /// Returns the hashes of the records that a scan has not summed up yet, as of now.
-    fn states(
+    fn take_record_hashes(
         &mut self,
         open: &mut Scan,
         span: Span,
@@ -531,13 +538,16 @@ impl Forest {
         let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
-        for (record_key, held) in replica.durable(first..=last) {
+        for (record_key, held) in replica.active_durable_states(first..=last) {
             let is_passed = open
                 .passed
                 .as_ref()
                 .is_some_and(|(last, _)| record_key <= last);
             if !is_passed || states.contains_key(record_key) {
-                states.insert(record_key.clone(), self.hasher.held(record_key, held));
+                states.insert(
+                    record_key.clone(),
+                    self.hasher.hash_record(record_key, held),
+                );
             }
         }
         states
@@ -545,9 +555,9 @@ impl Forest {
 
     /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
     /// does not grow with a collection. Later pages will show what was written to later keys.
-    fn pass(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
+    fn pause_within_leaf(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
-        let states = self.states(
+        let states = self.take_record_hashes(
             scan,
             Span {
                 first,
@@ -561,7 +571,7 @@ impl Forest {
             .filter(|(record_key, _)| *record_key <= last)
         {
             // The write that repairs a damaged record may not know what the scan has read.
-            if hash == self.hasher.doubt(&record_key) {
+            if hash == self.hasher.hash_damaged_record(&record_key) {
                 scan.found.insert(record_key, hash);
             } else {
                 let sum = sums.entry(record_key.bucket).or_default();
@@ -574,7 +584,7 @@ impl Forest {
 
     /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
     /// were wrong.
-    fn take_over(
+    fn replace_leaf_hashes(
         &mut self,
         mut open: Scan,
         span: Span,
@@ -582,7 +592,9 @@ impl Forest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> u64 {
-        let states = self.states(&mut open, span, replica).into_iter();
+        let states = self
+            .take_record_hashes(&mut open, span, replica)
+            .into_iter();
         let states =
             states.map(|(record_key, hash)| (leaf_of(record_key.token), record_key.bucket, hash));
         let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
@@ -590,7 +602,7 @@ impl Forest {
         let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
         for (leaf, bucket, hash) in states.chain(passed) {
             if hash != 0
-                && let Some(placement) = self.placement(bucket, leaf, catalogue)
+                && let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
             {
                 let leaves = sums.entry(placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
@@ -601,7 +613,7 @@ impl Forest {
             self.tries.entry(*placement).or_default();
         }
         if let Some(leaf) = blind {
-            let hash = self.hasher.unreadable_leaf(leaf);
+            let hash = self.hasher.hash_unreadable_leaf(leaf);
             for placement in self.tries.keys() {
                 let leaves = sums.entry(*placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
@@ -631,7 +643,7 @@ impl Forest {
 
     /// Checks the Merkle trees against the given records, which must be all stored records. Describes a
     /// difference, if there is one.
-    pub(crate) fn differs(
+    pub(crate) fn find_mismatch(
         &self,
         secret: &ContextKey,
         me: NodeId,
@@ -646,7 +658,7 @@ impl Forest {
                 continue;
             }
             let placement = catalogue.placement(key.bucket)?;
-            let hash = hasher.held(&key, &Held::decode(&key, value));
+            let hash = hasher.hash_record(&key, &Held::decode(&key, value));
             right
                 .entry(placement)
                 .or_default()
@@ -675,15 +687,15 @@ impl Forest {
 }
 
 /// Returns the lowest store key in a Merkle leaf. Empty if `leaf` is one past the last leaf.
-pub(crate) fn edge(leaf: u32) -> Bytes {
+pub(crate) fn leaf_start_key(leaf: u32) -> Bytes {
     first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
 }
 
-fn page(ticket: Ticket, start: Bytes, span: Span) -> Command {
+fn page_command(ticket: Ticket, start: Bytes, span: Span) -> Command {
     Command::Scan {
         ticket,
         table: Table::Objects,
-        bounds: Bounds::new(start, edge(span.end), PAGE_ITEMS, PAGE_BYTES),
+        bounds: Bounds::new(start, leaf_start_key(span.end), PAGE_ITEMS, PAGE_BYTES),
     }
 }
 

@@ -43,14 +43,17 @@ impl LeafSet {
     }
 
     /// Removes the leaves that lie in the span.
-    pub(crate) fn clear(&mut self, span: Span) {
-        while let Some(leaf) = self.next(span.first).filter(|leaf| *leaf < span.end) {
+    pub(crate) fn remove_span(&mut self, span: Span) {
+        while let Some(leaf) = self
+            .first_at_or_after(span.first)
+            .filter(|leaf| *leaf < span.end)
+        {
             self.remove(leaf);
         }
     }
 
     /// Returns the first leaf in the set at or after `from`.
-    pub(crate) fn next(&self, from: u32) -> Option<u32> {
+    pub(crate) fn first_at_or_after(&self, from: u32) -> Option<u32> {
         let mut groups = self.groups.range(from / 64..);
         groups.find_map(|(group, bits)| {
             let below = if *group == from / 64 {
@@ -93,7 +96,7 @@ mod tests {
             }
             prop_assert_eq!((set.len(), set.is_empty()), (model.len(), model.is_empty()));
             for from in 0..201 {
-                prop_assert_eq!(set.next(from), model.range(from..).next().copied());
+                prop_assert_eq!(set.first_at_or_after(from), model.range(from..).next().copied());
             }
         }
     }

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use quorate_ring::Placement;
 
-use super::forest::edge;
+use super::forest::leaf_start_key;
 use crate::{
     cluster::buckets::Catalogue,
     message::sync::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
@@ -102,29 +102,30 @@ impl LeafScan {
             blind: false,
             damaged: Vec::new(),
         };
-        let command = scan.page(ticket);
+        let command = scan.next_page_command(ticket);
         (scan, command)
     }
 
     /// Returns the leaves that the current page covers.
-    fn covered(&self) -> &[u32] {
+    fn page_leaves(&self) -> &[u32] {
         &self.leaves[self.at..self.leaves.len().min(self.at + self.width)]
     }
 
     /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
-    fn find(&self, store_key: &Bytes) -> Result<usize, usize> {
+    fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
             Some(token) if self.width > 1 => {
                 let leaf = leaf_of(u64::from_be_bytes(*token));
-                self.covered().binary_search(&leaf)
+                self.page_leaves().binary_search(&leaf)
             }
             Some(_) | None => Ok(0),
         }
     }
 
     /// Returns the command for the next page. If the range is over, completes the last chunks.
-    fn page(&mut self, ticket: Ticket) -> Option<Command> {
-        let (Some(&first), Some(&last)) = (self.covered().first(), self.covered().last()) else {
+    fn next_page_command(&mut self, ticket: Ticket) -> Option<Command> {
+        let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
+        else {
             if let Wanted::Chunks(_) = self.wanted {
                 self.close_chunk(None);
             }
@@ -135,12 +136,17 @@ impl LeafScan {
             .until
             .as_ref()
             .filter(|until| leaf_of(until.token) == last);
-        let end = until.map_or_else(|| edge(last + 1), |until| successor(&until.store_key()));
+        let end = until.map_or_else(
+            || leaf_start_key(last + 1),
+            |until| successor(&until.store_key()),
+        );
         Some(Command::Scan {
             ticket,
             table: Table::Objects,
             bounds: Bounds::new(
-                self.resumed.clone().unwrap_or_else(|| edge(first)),
+                self.resumed
+                    .clone()
+                    .unwrap_or_else(|| leaf_start_key(first)),
                 end,
                 PAGE_ITEMS,
                 PAGE_BYTES,
@@ -149,7 +155,7 @@ impl LeafScan {
     }
 
     /// Takes a page of the store. Returns the next store command, or `None` when the scan is complete.
-    pub(crate) fn scanned(
+    pub(crate) fn on_page_scanned(
         &mut self,
         ticket: Ticket,
         items: ScanResult<'_>,
@@ -159,29 +165,29 @@ impl LeafScan {
     ) -> Option<Command> {
         let Ok(items) = items else {
             // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
-            if self.covered().len() == 1 {
+            if self.page_leaves().len() == 1 {
                 self.blind = true;
                 self.at += 1;
                 self.resumed = None;
             }
             self.width = 1;
             self.width_max = 1;
-            return self.page(ticket);
+            return self.next_page_command(ticket);
         };
         let mut between = 0;
         for (store_key, value) in items {
-            if self.find(store_key).is_err() {
+            if self.find_leaf_of(store_key).is_err() {
                 between += 1;
             } else if self.is_full() {
                 self.more = true;
                 return None;
             } else {
-                self.take(store_key, value, hasher, catalogue);
+                self.add_record(store_key, value, hasher, catalogue);
             }
         }
         let stop = items.last().filter(|_| more);
-        let (finished, resumed) = match stop.map(|(key, _)| (self.find(key), key)) {
-            None => (self.covered().len(), None),
+        let (finished, resumed) = match stop.map(|(key, _)| (self.find_leaf_of(key), key)) {
+            None => (self.page_leaves().len(), None),
             Some((Ok(finished), key)) => (finished, Some(successor(key))),
             Some((Err(finished), _)) => (finished, None),
         };
@@ -191,7 +197,7 @@ impl LeafScan {
             self.width_max = self.width.div_ceil(2);
         }
         self.width = self.width_max.min(2 * self.width);
-        self.page(ticket)
+        self.next_page_command(ticket)
     }
 
     fn is_full(&self) -> bool {
@@ -206,7 +212,7 @@ impl LeafScan {
         }
     }
 
-    fn take(
+    fn add_record(
         &mut self,
         store_key: &Bytes,
         value: &Bytes,
@@ -221,8 +227,8 @@ impl LeafScan {
         }
         let held = Held::decode(&record_key, value);
         if !matches!(self.wanted, Wanted::Keys(_)) {
-            let hash = hasher.held(&record_key, &held);
-            return self.add(record_key, hash, value.len());
+            let hash = hasher.hash_record(&record_key, &held);
+            return self.add_to_chunk(record_key, hash, value.len());
         }
         if held.is_suspect() {
             self.damaged.push(record_key.clone());
@@ -231,7 +237,7 @@ impl LeafScan {
             Held::Present(stored) if stored.record.version_set.clock().is_empty() => return,
             Held::Present(stored) => RecordSummary::Record {
                 clock: stored.record.version_set.clock().clone(),
-                hash: hasher.state(&record_key, &stored.record.version_set),
+                hash: hasher.hash_version_set(&record_key, &stored.record.version_set),
             },
             Held::Absent => return,
             Held::Unreadable => RecordSummary::Unreadable,
@@ -240,7 +246,7 @@ impl LeafScan {
     }
 
     /// Adds a record to its chunk.
-    fn add(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
+    fn add_to_chunk(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
         self.close_chunks_before(Some(&record_key));
         self.sum = self.sum.wrapping_add(hash);
         self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
@@ -280,7 +286,7 @@ pub(crate) struct LeafDifference {
 }
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
-pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
+pub(crate) fn diff_key_lists(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
     let mut found = LeafDifference::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
@@ -296,7 +302,7 @@ pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
         let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
             return found;
         };
-        let (pull, push) = directions(our, their);
+        let (pull, push) = repair_directions(our, their);
         if !pull && !push {
             continue;
         }
@@ -316,7 +322,7 @@ pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
 
 /// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
 /// node's clock covers is not sent.
-fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+fn repair_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
     let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.holds) {
         Some(RecordSummary::Record { clock, hash }) => Some((clock.clone(), *hash)),
         Some(RecordSummary::Unreadable) | None => None,
@@ -331,7 +337,7 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
             let below = theirs.dominates(&ours);
             // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
             // although the versions differ, transfer in both directions.
-            let is_unordered = ours.is_computed();
+            let is_unordered = ours.has_synthetic_actor();
             (
                 !above || below || is_unordered,
                 !below || above || is_unordered,
@@ -402,11 +408,11 @@ mod tests {
             entry(8, &[(1, 1)], 88),
             entry(9, &[(1, 1)], 9),
         ];
-        let found = compare(&ours, &theirs);
+        let found = diff_key_lists(&ours, &theirs);
         assert_eq!(keys(&found.pulls), [4, 5, 6, 8, 9]);
         assert_eq!(keys(&found.pushes), [2, 3, 6, 8]);
         assert_eq!(found.keys, 7);
-        let back = compare(&theirs, &ours);
+        let back = diff_key_lists(&theirs, &ours);
         assert_eq!(keys(&back.pulls), keys(&found.pushes));
         assert_eq!(keys(&back.pushes), keys(&found.pulls));
     }
@@ -442,7 +448,7 @@ mod tests {
             commands += 1;
             records += page.len();
             let more = start + page.len() < end;
-            let is_damaged = (bounds.start..bounds.end).contains(&edge(damaged));
+            let is_damaged = (bounds.start..bounds.end).contains(&leaf_start_key(damaged));
             let items = if is_damaged {
                 Err(Unreadable {
                     reason: String::new(),
@@ -450,7 +456,7 @@ mod tests {
             } else {
                 Ok(page)
             };
-            next = scan.scanned(ticket, &items, more, &mut hasher, &catalogue);
+            next = scan.on_page_scanned(ticket, &items, more, &mut hasher, &catalogue);
         }
         assert_eq!(scan.blind, leaves.contains(&damaged));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);
@@ -474,7 +480,7 @@ mod tests {
 
     #[test]
     fn two_unreadable_records_cannot_help_each_other() {
-        let found = compare(&[unreadable(1)], &[unreadable(1)]);
+        let found = diff_key_lists(&[unreadable(1)], &[unreadable(1)]);
         assert_eq!(found.keys, 0);
     }
 }

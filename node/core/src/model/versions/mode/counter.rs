@@ -27,8 +27,8 @@ pub use self::{
     window::Lifetime,
 };
 use super::interface::{
-    BucketRules, Compaction, Effect, Protocol, RecordRules, Retries, TtlStart, WriteRules, amount,
-    not_taken, refuse,
+    BucketRules, Compaction, Effect, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    bucket_error, parse_amount, unsupported_update,
 };
 use crate::model::versions::{
     clock::Clock,
@@ -39,7 +39,7 @@ use crate::model::versions::{
 };
 
 pub(super) const BUCKET: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect),
+    protocol: Protocol::Eventual(effect_of_request),
     retries: Retries::Subtracted,
     ttl_start: TtlStart::Window,
     stamps_writes: false,
@@ -61,30 +61,30 @@ pub(super) const INCREMENT: WriteRules = WriteRules {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
     match request.update {
         Update::Increment => {
             check_options(bucket, request)?;
             Ok(Effect::Increment(Counting {
-                amount: amount(request)?,
-                lifetime: lifetime(bucket, request),
+                amount: parse_amount(request)?,
+                lifetime: window_lifetime(bucket, request),
             }))
         }
         Update::Set | Update::Add => {
             check_options(bucket, request)?;
             if request.value.is_some() {
-                return Err(refuse(
+                return Err(bucket_error(
                     bucket,
                     "has counters: increment them, or delete them",
                 ));
             }
             Ok(Effect::DeleteCounter)
         }
-        Update::Renew => Err(refuse(
+        Update::Renew => Err(bucket_error(
             bucket,
             "has counters, which only an increment renews",
         )),
-        other => Err(not_taken(bucket, other)),
+        other => Err(unsupported_update(bucket, other)),
     }
 }
 
@@ -94,16 +94,16 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
     if has_ttl && !creates {
         let why = "has counters, which take their ttl from the bucket; only an increment with \
                    if-absent can have its own";
-        return Err(refuse(bucket, why));
+        return Err(bucket_error(bucket, why));
     }
     if request.condition == Condition::IfMatch {
-        return Err(refuse(bucket, "has counters, which know no if-match"));
+        return Err(bucket_error(bucket, "has counters, which know no if-match"));
     }
     Ok(())
 }
 
 /// Returns how long a window of a counter lasts, if this increment begins one.
-fn lifetime(bucket: &BucketInfo, request: &WriteRequest) -> Lifetime {
+fn window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> Lifetime {
     let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
     match request.expires_at_ms {
         Some(at_ms) => Lifetime::Until(End(at_ms)),
@@ -234,7 +234,7 @@ impl VersionSet {
     }
 
     /// Computes the version and the clock of a decoded counter. `None` if the record had its own.
-    pub(super) fn decoded_counter(self) -> Option<Self> {
+    pub(super) fn finish_counter_decoding(self) -> Option<Self> {
         let ModeState::Counter(counter) = self.mode else {
             return None;
         };

@@ -237,12 +237,12 @@ pub(crate) trait RecordRules {
 }
 
 /// Returns the error for a request that does not fit the bucket. `why` continues "bucket NAME".
-pub(crate) fn refuse(bucket: &BucketInfo, why: &str) -> ErrorBody {
+pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
     invalid(format!("bucket {:?} {why}", bucket.name))
 }
 
 /// Returns the error for an update that only other modes take.
-pub(super) fn not_taken(bucket: &BucketInfo, update: Update) -> ErrorBody {
+pub(super) fn unsupported_update(bucket: &BucketInfo, update: Update) -> ErrorBody {
     let why = match update {
         Update::Append | Update::Read | Update::Expire => "is not strong: it knows no append",
         Update::Increment => {
@@ -250,11 +250,11 @@ pub(super) fn not_taken(bucket: &BucketInfo, update: Update) -> ErrorBody {
         }
         Update::Set | Update::Add | Update::Renew => "has a mode that does not take this write",
     };
-    refuse(bucket, why)
+    bucket_error(bucket, why)
 }
 
 /// Parses the decimal operand of an increment.
-pub(super) fn amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
+pub(super) fn parse_amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
     let text = request
         .value
         .as_deref()

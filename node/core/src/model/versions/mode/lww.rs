@@ -10,14 +10,14 @@ use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
 
 use super::interface::{
     BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
-    not_taken, refuse,
+    bucket_error, unsupported_update,
 };
 use crate::model::versions::{
     admission::{Admission, Refusal},
     dot::Dot,
     mint::{Coordinated, Minter, VersionWrite, coordinate},
     stamp::Stamp,
-    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded},
+    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded_op},
 };
 
 pub(super) const BUCKET: BucketRules = BucketRules {
@@ -50,11 +50,11 @@ impl RecordRules for Lww {}
 fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
     match request.update {
         Update::Set | Update::Add => Ok(Effect::Overwrite),
-        Update::Renew => Err(refuse(
+        Update::Renew => Err(bucket_error(
             bucket,
             "keeps the last write, and knows no renewals: put the value again with a ttl",
         )),
-        other => Err(not_taken(bucket, other)),
+        other => Err(unsupported_update(bucket, other)),
     }
 }
 
@@ -119,23 +119,23 @@ impl VersionSet {
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {
-            self.recent.remember(superseded(loser, issued_ms));
+            self.recent.remember(superseded_op(loser, issued_ms));
         }
-        self.unlist_live_op();
+        self.drop_live_op_from_recent();
         self.recent.forget_oldest(self.last_write_ms());
     }
 
     pub(super) fn sync_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         let mut changed = self.sync_causal(other, Self::keep_latest)?;
-        changed |= self.unlist_live_op();
-        changed |= self.sync_forgotten(other);
+        changed |= self.drop_live_op_from_recent();
+        changed |= self.sync_forgotten_ops(other);
         Ok(changed)
     }
 
     /// Keeps the version with the greater rank, and adds the other one to `gone`. Returns true if this
     /// version set's version changed.
     fn keep_latest(&mut self, other: &Self, gone: &mut Superseded) -> bool {
-        let lost = |(_, loser): &(Dot, Sibling)| superseded(loser, loser.written_at_ms);
+        let lost = |(_, loser): &(Dot, Sibling)| superseded_op(loser, loser.written_at_ms);
         match self.rank().cmp(&other.rank()) {
             Ordering::Less => {
                 gone.extend(self.siblings.iter().map(lost));
@@ -145,7 +145,9 @@ impl VersionSet {
             }
             Ordering::Equal => {
                 // Both replicas have the same version. Drop its value if the other replica has expired it.
-                let is_expired = other.siblings().any(|(_, theirs)| theirs.is_expired_form());
+                let is_expired = other
+                    .siblings()
+                    .any(|(_, theirs)| theirs.is_expiry_tombstone());
                 is_expired
                     && self
                         .siblings
@@ -161,7 +163,7 @@ impl VersionSet {
 
     /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
     /// is listed if a retried write created two versions, and the second one is the last write.
-    fn unlist_live_op(&mut self) -> bool {
+    fn drop_live_op_from_recent(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent.remove(op))
     }

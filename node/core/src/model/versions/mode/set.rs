@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::siblings::{add_admitted, check_siblings};
+use super::siblings::{apply_admitted_write, check_siblings};
 use crate::model::versions::{
     admission::{Admission, Refusal},
     dot::{Dot, OpId},
@@ -28,11 +28,11 @@ pub(crate) fn add(
     admission: &Admission,
 ) -> Result<Coordinated, Refusal> {
     // Adds limit their own number, so earlier ones do not count as siblings.
-    admission.check_with(local, &write, |local| {
+    admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, 0)
     })?;
     let pruned = local.and_then(|local| local.without_old_adds(&write));
-    Ok(add_admitted(
+    Ok(apply_admitted_write(
         pruned.as_ref().or(local),
         minter,
         write,
@@ -42,7 +42,7 @@ pub(crate) fn add(
 
 impl Sibling {
     /// True for the empty value without a type, which says that an item is a member of its set.
-    pub(crate) fn is_member(&self) -> bool {
+    pub(crate) fn is_set_member(&self) -> bool {
         self.value.as_ref().is_some_and(Bytes::is_empty) && self.content_type.is_none()
     }
 
@@ -56,10 +56,10 @@ impl VersionSet {
     /// Returns the values that a reader is shown at `now_ms`. Of the empty ones, that is the last to expire.
     pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
-        let members = live.clone().filter(|(_, sibling)| sibling.is_member());
+        let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
         let last = members.max_by_key(|(_, sibling)| (sibling.end_ms(), sibling.age_order()));
         let last = last.map(|(dot, _)| dot);
-        live.filter(move |(dot, sibling)| !sibling.is_member() || Some(*dot) == last)
+        live.filter(move |(dot, sibling)| !sibling.is_set_member() || Some(*dot) == last)
     }
 
     /// Returns the versions that the answer to the write `op` lists: its `new` one, tombstones, and what a
@@ -73,10 +73,10 @@ impl VersionSet {
         let own = self.siblings().filter(|(_, sibling)| sibling.op == op);
         let member = own
             .chain(self.shown_values(now_ms))
-            .find(|(_, sibling)| sibling.is_member());
+            .find(|(_, sibling)| sibling.is_set_member());
         let member = member.map(|(dot, _)| dot);
         self.siblings().filter(move |(dot, sibling)| {
-            if sibling.is_member() {
+            if sibling.is_set_member() {
                 return Some(*dot) == member;
             }
             Some(*dot) == new || sibling.value.is_none() || sibling.is_live_value(now_ms)
@@ -90,7 +90,7 @@ impl VersionSet {
         let mut adds: Vec<_> = self
             .siblings
             .iter()
-            .filter(|(_, held)| held.is_member())
+            .filter(|(_, held)| held.is_set_member())
             .collect();
         adds.sort_by_key(|(_, held)| Reverse(held.age_order()));
         let mut gone = adds.split_off(adds.len().min(ADDS_KEPT - 1));
@@ -102,6 +102,6 @@ impl VersionSet {
                     .expires_at_ms
                     .is_some_and(|end_ms| end_ms < held.end_ms())
         }));
-        self.without(&gone)
+        self.without_versions(&gone)
     }
 }

@@ -12,17 +12,19 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
 
-use super::interface::{BucketRules, Effect, Protocol, RecordRules, Retries, TtlStart, not_taken};
+use super::interface::{
+    BucketRules, Effect, Protocol, RecordRules, Retries, TtlStart, unsupported_update,
+};
 use crate::model::versions::{
     admission::{Admission, Refusal},
     context::Context,
     dot::{Dot, OpId},
     mint::{Coordinated, Minter, VersionWrite, coordinate},
-    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded},
+    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded_op},
 };
 
 pub(super) const BUCKET: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect),
+    protocol: Protocol::Eventual(effect_of_request),
     retries: Retries::Merged,
     ttl_start: TtlStart::FirstAttempt,
     stamps_writes: false,
@@ -48,12 +50,12 @@ pub(crate) struct ExpiredLimits {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
     match request.update {
         Update::Set => Ok(Effect::AddSibling),
         Update::Add => Ok(Effect::AddMember),
         Update::Renew => Ok(Effect::Renew),
-        other => Err(not_taken(bucket, other)),
+        other => Err(unsupported_update(bucket, other)),
     }
 }
 
@@ -67,14 +69,14 @@ pub(crate) fn put(
     // All adds of a set's member count as one value. But blind puts of the empty value must not pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
-    admission.check_with(local, &write, |local| {
+    admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, members_max)
     })?;
-    Ok(add_admitted(local, minter, write, admission))
+    Ok(apply_admitted_write(local, minter, write, admission))
 }
 
 /// Adds the version of a write that has passed its checks, and drops the dead versions.
-pub(super) fn add_admitted(
+pub(super) fn apply_admitted_write(
     local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
@@ -84,7 +86,7 @@ pub(super) fn add_admitted(
         count: admission.siblings_max,
         bytes: admission.siblings_bytes_max,
     };
-    let pruned = local.and_then(|local| local.without_dead(write.now_ms, kept));
+    let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, kept));
     coordinate(pruned.as_ref().or(local), minter, write)
 }
 
@@ -107,7 +109,7 @@ pub(super) fn check_siblings(
     let mut replaced_bytes = 0;
     let mut members_counted = 0..members_max;
     for (dot, sibling) in local.live_values(write.now_ms) {
-        if sibling.is_member() && !clock.covers(dot) && members_counted.next().is_none() {
+        if sibling.is_set_member() && !clock.covers(dot) && members_counted.next().is_none() {
             continue;
         }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);
@@ -143,7 +145,7 @@ impl VersionSet {
 
     pub(super) fn sync_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         let mut changed = self.sync_causal(other, Self::keep_concurrent)?;
-        changed |= self.sync_forgotten(other);
+        changed |= self.sync_forgotten_ops(other);
         Ok(changed)
     }
 
@@ -153,20 +155,20 @@ impl VersionSet {
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
     fn keep_concurrent(&mut self, other: &Self, gone: &mut Superseded) -> bool {
-        let renewals = self.renewals_with(other);
+        let renewals = self.renewed_versions_of_both(other);
         let mut new = Vec::new();
         let mut expired = false;
         for (dot, their) in &other.siblings {
             match self.position(*dot) {
                 Some(at)
-                    if their.is_expired_form()
+                    if their.is_expiry_tombstone()
                         && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
                 {
                     expired |= self.siblings[at].1.value.take().is_some();
                 }
                 Some(_) => {}
                 None if self.has_superseded(*dot, their.op) => {
-                    gone.push(superseded(their, their.written_at_ms));
+                    gone.push(superseded_op(their, their.written_at_ms));
                 }
                 None => new.push((*dot, their.clone())),
             }
@@ -175,7 +177,7 @@ impl VersionSet {
         self.siblings.retain(|(dot, ours)| {
             let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
             if !stays {
-                gone.push(superseded(ours, ours.written_at_ms));
+                gone.push(superseded_op(ours, ours.written_at_ms));
             }
             stays
         });
@@ -186,7 +188,7 @@ impl VersionSet {
             self.siblings.append(&mut new);
             self.siblings.sort_by_key(|(dot, _)| *dot);
         }
-        let renewed = self.adopt(&renewals);
+        let renewed = self.apply_renewals(&renewals);
         if expired || (added > 0 && kept > 0) {
             self.collapse();
         }
@@ -205,7 +207,7 @@ impl VersionSet {
     ///
     /// No version is added here, so a reused id must not remove one. The context is therefore used only
     /// if every version that it covers is already superseded.
-    pub(crate) fn learn_replaced(
+    pub(crate) fn record_replaced_ops(
         &mut self,
         op: OpId,
         context: &Context,
@@ -220,7 +222,7 @@ impl VersionSet {
             && self.siblings().all(|(dot, _)| !clock.covers(dot))
             && self.siblings().any(|(_, live)| !seen.contains(&live.op));
         if is_new {
-            self.discard(context, issued_ms, now_ms);
+            self.discard_seen_versions(context, issued_ms, now_ms);
         }
         is_new
     }
@@ -230,7 +232,7 @@ impl VersionSet {
     /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
     #[must_use]
-    pub(crate) fn without_dead(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
+    pub(crate) fn without_dead_versions(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
         let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
         let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
         if dead.is_empty() {
@@ -249,11 +251,11 @@ impl VersionSet {
         });
         let stays = stays.count();
         let gone = dead.split_off(stays);
-        self.without(&gone)
+        self.without_versions(&gone)
     }
 
     /// Returns a copy in which these versions are superseded.
-    pub(super) fn without(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
+    pub(super) fn without_versions(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
         if gone.is_empty() || self.mode != ModeState::Siblings {
             return None;
         }
@@ -263,7 +265,7 @@ impl VersionSet {
         for (_, sibling) in gone {
             if rest.siblings.iter().all(|(_, live)| live.op != sibling.op) {
                 rest.recent
-                    .remember(superseded(sibling, sibling.written_at_ms));
+                    .remember(superseded_op(sibling, sibling.written_at_ms));
             }
         }
         Some(rest)
@@ -292,7 +294,7 @@ impl VersionSet {
 
 /// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
 fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
-    let expired = one.is_expired_form() || other.is_expired_form();
+    let expired = one.is_expiry_tombstone() || other.is_expiry_tombstone();
     let is_equal = one.value == other.value && one.content_type == other.content_type;
     is_equal || (expired && one.request_hash == other.request_hash)
 }

@@ -17,7 +17,9 @@ use bytes::Bytes;
 use quorate_wire::{Condition, ErrorBody, Update, WriteRequest};
 
 pub use self::state::{Ballot, KnownOp, OPS_KEPT, OPS_STEP, OpOutcome, OpRefusal, Round, Strong};
-use super::interface::{BucketRules, Protocol, RecordRules, Retries, TtlStart, amount, invalid};
+use super::interface::{
+    BucketRules, Protocol, RecordRules, Retries, TtlStart, invalid, parse_amount,
+};
 use crate::model::versions::{
     clock::Clock,
     context::Context,
@@ -38,7 +40,7 @@ pub(super) const BUCKET: BucketRules = BucketRules {
 };
 
 /// Returns what a request does to the value.
-pub(crate) fn update(request: &WriteRequest) -> Result<apply::Update, ErrorBody> {
+pub(crate) fn update_of_request(request: &WriteRequest) -> Result<apply::Update, ErrorBody> {
     let value = request.value.clone();
     Ok(match request.update {
         Update::Set => apply::Update::Set(value),
@@ -47,7 +49,7 @@ pub(crate) fn update(request: &WriteRequest) -> Result<apply::Update, ErrorBody>
             apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
         }
         Update::Renew => apply::Update::Renew,
-        Update::Increment => apply::Update::Increment(amount(request)?),
+        Update::Increment => apply::Update::Increment(parse_amount(request)?),
         Update::Read => apply::Update::Read,
         Update::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
     })
@@ -60,7 +62,7 @@ pub(crate) const fn keeps_expiry(request: &WriteRequest) -> bool {
 
 /// Returns a strong write's condition, which the request may state as a flag, a causal context, or an
 /// expected version number.
-pub(crate) fn condition(
+pub(crate) fn condition_of_request(
     request: &WriteRequest,
     context: &Context,
 ) -> Result<apply::Condition, ErrorBody> {
@@ -99,7 +101,7 @@ impl RecordRules for Strong {
         let mode = ModeState::Strong {
             round: ballot.round.stamp,
             state: Box::new(Self {
-                ops: self.applied_under(ballot).to_vec(),
+                ops: self.ops_of_ballot(ballot).to_vec(),
                 writers: Arc::default(),
                 ..*self
             }),
@@ -123,14 +125,14 @@ impl RecordRules for Strong {
 
 impl Strong {
     /// Rebuilds the state of a delta exactly. False unless `local` is the state that it was proposed on.
-    pub(super) fn complete(&mut self, base: &Clock, local: &VersionSet) -> bool {
+    pub(super) fn rebuild_from_delta(&mut self, base: &Clock, local: &VersionSet) -> bool {
         // The clock of a strong state is the dot of its ballot, and one ballot names one state.
         let Some(before) = local.strong().filter(|_| local.clock == *base) else {
             return false;
         };
         let proposed = mem::replace(&mut self.ops, before.ops.clone());
         self.writers = Arc::clone(&before.writers);
-        self.list(&proposed);
+        self.remember_ops(&proposed);
         true
     }
 }
@@ -153,7 +155,7 @@ impl VersionSet {
 
     /// Checks the invariant of a strong key: one version, a clock that covers only its dot, and an empty
     /// `recent` list.
-    pub(super) fn has_strong_shape(&self) -> bool {
+    pub(super) fn is_valid_strong_state(&self) -> bool {
         let dots = self.siblings().map(|(dot, _)| (dot.actor, dot.n));
         self.siblings.len() == 1
             && self.clock.iter().eq(dots)

@@ -68,7 +68,9 @@ impl World {
                     write.context = self.read.clone();
                 }
                 let held = &self.held[at];
-                let rest = held.without_dead(NOW_MS, KEPT).filter(|_| self.drops);
+                let rest = held
+                    .without_dead_versions(NOW_MS, KEPT)
+                    .filter(|_| self.drops);
                 let local = rest.as_ref().unwrap_or(held);
                 self.held[at] = coordinated(Some(local), &mut self.minters[at], write);
             }
@@ -116,7 +118,9 @@ fn deletes_without_a_context_leave_one_version() {
     let mut minter = minter(1);
     let mut held = put(None, &mut minter, 0, &[], None);
     for id in 1..200 {
-        let rest = held.without_dead(NOW_MS, KEPT).expect("a tombstone");
+        let rest = held
+            .without_dead_versions(NOW_MS, KEPT)
+            .expect("a tombstone");
         held = put(Some(&rest), &mut minter, id, &[], None);
         assert_eq!(held.siblings().len(), 1);
         assert!(held.knows(super::sample::op(id - 1)).is_some());
@@ -135,12 +139,16 @@ fn of_expired_values_those_stay_that_expire_last() {
     let ids = |held: &VersionSet| -> Vec<u128> {
         held.siblings().map(|(_, sibling)| sibling.op.id).collect()
     };
-    let rest = held.without_dead(NOW_MS, KEPT).expect("three are dropped");
+    let rest = held
+        .without_dead_versions(NOW_MS, KEPT)
+        .expect("three are dropped");
     assert_eq!(ids(&rest), [4, 5]);
     let few = ExpiredLimits { count: 5, bytes: 7 };
-    let rest = held.without_dead(NOW_MS, few).expect("four are dropped");
+    let rest = held
+        .without_dead_versions(NOW_MS, few)
+        .expect("four are dropped");
     assert_eq!(ids(&rest), [5]);
-    assert!(rest.without_dead(NOW_MS, few).is_none());
+    assert!(rest.without_dead_versions(NOW_MS, few).is_none());
 }
 
 #[test]
@@ -149,7 +157,7 @@ fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut minter(2), id, &[], None);
         both.sync(&value).unwrap();
-        let rest = both.without_dead(NOW_MS, KEPT).unwrap();
+        let rest = both.without_dead_versions(NOW_MS, KEPT).unwrap();
         assert_eq!(rest.recent().count(), remembered);
     }
 }

@@ -338,8 +338,8 @@ fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
     let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
     assert_eq!(here.knows(op(1)), None);
     let reused = here.context();
-    assert!(!here.learn_replaced(op(2), &reused, NOW_MS, NOW_MS));
-    assert!(here.learn_replaced(op(2), &first.context(), NOW_MS, NOW_MS));
+    assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
+    assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
     let late = coordinate(Some(&here), &mut minter(2), write(1, Some("first")));
     assert_eq!(late, Coordinated::AlreadyApplied);
 }

@@ -168,7 +168,7 @@ impl World {
             }
             Coordinated::AlreadyApplied => {
                 let held = self.held[replica].as_mut().expect("it knows the operation");
-                held.learn_replaced(op, &context, sample::NOW_MS, sample::NOW_MS);
+                held.record_replaced_ops(op, &context, sample::NOW_MS, sample::NOW_MS);
             }
             Coordinated::OpIdReused | Coordinated::TooOld | Coordinated::LeaseExhausted => {
                 unreachable!("not here")

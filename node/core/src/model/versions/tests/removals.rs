@@ -52,7 +52,7 @@ fn renew(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: u64) -> Vers
     else {
         panic!("the renewal is new");
     };
-    version_set.renew_with(dot, NOW_MS);
+    version_set.convert_to_renewal(dot, NOW_MS);
     version_set
 }
 

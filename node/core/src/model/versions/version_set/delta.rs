@@ -38,7 +38,7 @@ impl VersionSet {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
-        let mut recent = self.recent.emptied();
+        let mut recent = self.recent.without_ops();
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
         for op in was_live.chain(named) {
             if let Some(known) = self.recent.find(op.hash()) {

@@ -71,7 +71,7 @@ impl RecentOps {
     }
 
     /// Returns a list without ids that has forgotten as much as this one.
-    pub(crate) fn emptied(&self) -> Self {
+    pub(crate) fn without_ops(&self) -> Self {
         Self {
             forgotten_ms: self.forgotten_ms,
             ..Self::default()
@@ -85,7 +85,7 @@ impl RecentOps {
 
     /// Replaces the page by equal bytes in another buffer.
     pub(crate) fn reuse_buffer(&mut self, bytes: Bytes) {
-        self.page.share(bytes);
+        self.page.reuse_buffer(bytes);
     }
 
     /// Returns an upper bound of the number of ids.
@@ -119,9 +119,9 @@ impl RecentOps {
     /// True if an operation that is not found may have been dropped.
     pub(crate) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
         let paged = self.page.iter_from(wanted.op);
-        let later = paged.take_while(|known| known.op.follows(wanted.op));
+        let later = paged.take_while(|known| known.op.is_later_of_same_writer(wanted.op));
         let mut known = later.chain(self.tail.iter().copied());
-        wanted.at_ms <= self.forgotten_ms || known.any(|known| known.dated().stands_for(wanted))
+        wanted.at_ms <= self.forgotten_ms || known.any(|known| known.dated_op().subsumes(wanted))
     }
 
     /// Removes an operation because it has a live version. Returns true if it was listed.
@@ -138,11 +138,11 @@ impl RecentOps {
     ///
     /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
     /// the next flush would then forget the newest ids first.
-    pub(crate) fn date_for(&self, issued_ms: u64, now_ms: u64) -> u64 {
+    pub(crate) fn replacement_time_ms(&self, issued_ms: u64, now_ms: u64) -> u64 {
         if now_ms != 0 {
             return issued_ms;
         }
-        let paged = self.page.times_ms().map(|(_, newest)| newest);
+        let paged = self.page.time_range_ms().map(|(_, newest)| newest);
         let times = self.tail.iter().map(|known| known.at_ms);
         times.chain(paged).fold(issued_ms, u64::max)
     }
@@ -150,7 +150,7 @@ impl RecentOps {
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
     pub(crate) fn forget_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
-        let times = self.page.times_ms();
+        let times = self.page.time_range_ms();
         if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
             self.unpack_page();
         }
@@ -176,7 +176,7 @@ impl RecentOps {
             .flatten()
             .chain(theirs.tail.iter().copied())
         {
-            changed |= !self.has_outlived(known) && self.remember(known);
+            changed |= !self.is_past_retention(known) && self.remember(known);
         }
         changed
     }
@@ -219,15 +219,15 @@ impl RecentOps {
             .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
         let mut unlisted_ms = 0;
         if excess > 0 {
-            let mut ages: Vec<_> = ops.iter().map(RecentOp::dated).collect();
+            let mut ages: Vec<_> = ops.iter().map(RecentOp::dated_op).collect();
             let last_unlisted = *ages.select_nth_unstable(excess - 1).1;
             unlisted_ms = last_unlisted.at_ms;
             let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
-            let unlisted = ops.extract_if(.., |known| known.dated() <= last_unlisted);
+            let unlisted = ops.extract_if(.., |known| known.dated_op() <= last_unlisted);
             let horizon_ms = &mut self.forgotten_ms;
-            let table = writers::table_of(
+            let table = writers::build_writer_table(
                 unlisted.collect(),
-                RecentOp::dated,
+                RecentOp::dated_op,
                 listed_since_ms.min(last_write_ms),
                 horizon_ms,
             );
@@ -246,7 +246,7 @@ impl RecentOps {
         }
         // Each write stores the tail, and each flush the page. Their sum is least near the square root.
         let interval = self.page.len().isqrt().next_power_of_two();
-        let ends_tail = |known: &RecentOp| known.op.is_one_in(interval);
+        let ends_tail = |known: &RecentOp| known.op.is_sampled_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
@@ -257,8 +257,8 @@ impl RecentOps {
     }
 
     /// True if this list may have dropped `known`, and the next flush would drop it again.
-    fn has_outlived(&self, known: RecentOp) -> bool {
-        let unlisted_ms = self.page.unlisted_ms();
-        unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated())
+    fn is_past_retention(&self, known: RecentOp) -> bool {
+        let unlisted_ms = self.page.evicted_up_to_ms();
+        unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated_op())
     }
 }

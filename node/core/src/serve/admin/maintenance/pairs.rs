@@ -49,7 +49,7 @@ pub(super) fn report(
         }
         for pair in &roots.pairs {
             if placement.is_none_or(|only| only == pair.placement) {
-                compare(cx, node, pair, roots.repair_seq, answers, &mut reply);
+                add_pair_report(cx, node, pair, roots.repair_seq, answers, &mut reply);
             }
         }
     }
@@ -60,7 +60,7 @@ pub(super) fn report(
 
 /// Adds `node`'s report on one pair of replicas to the reply. Both nodes report each pair; the
 /// reply gets the report of the pair's leader, the node that starts their anti-entropy.
-fn compare(
+fn add_pair_report(
     cx: &Cx<'_>,
     node: NodeId,
     pair: &PairReport,

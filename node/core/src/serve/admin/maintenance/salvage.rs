@@ -13,7 +13,7 @@ use crate::{
     },
     model::key::successor,
     runtime::context::Cx,
-    serve::version,
+    serve::to_client_version,
     storage::{
         format,
         quarantine::{self, Quarantined},
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Returns the request for the page of quarantined records that begins at `start`.
-pub(super) fn request(start: Bytes) -> ReadRange {
+pub(super) fn page_request(start: Bytes) -> ReadRange {
     let keys = StoreRange {
         start,
         end: Bytes::new(),
@@ -46,7 +46,7 @@ pub(super) fn report(
     let stored = page.rows.iter();
     Some(MaintenanceReply::Quarantine(QuarantinePage {
         rows: stored
-            .filter_map(|stored| row(cx, &stored.key, &stored.record))
+            .filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record))
             .collect(),
         next: page.stop.as_deref().map(successor),
     }))
@@ -54,7 +54,7 @@ pub(super) fn report(
 
 /// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time
 /// is unknown.
-fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
+fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
     let quarantined = Quarantined::parse(store_key)?;
     let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
     let (key, sort) = quarantined.key.parts();
@@ -77,7 +77,7 @@ fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
                 // An expired value does not count as live.
                 let live = sibling.expires_at_ms.is_none_or(|at| now < at);
                 let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now));
-                row.versions.push(version(dot, sibling, live));
+                row.versions.push(to_client_version(dot, sibling, live));
                 row.ttls_ms.push(ttl);
             }
             row.damaged = false;

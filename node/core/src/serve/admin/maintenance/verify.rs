@@ -126,7 +126,7 @@ impl VerifyOp {
         if let Some(stop) = &merged.stop {
             self.keys.end_before(successor(stop));
         }
-        let mut findings = self.findings(cx, &merged);
+        let mut findings = self.find_defective_keys(cx, &merged);
         let found = findings.len();
         let is_last = self.round == ROUNDS || self.deadline <= cx.now.mono;
         if self.round > 1 || is_last {
@@ -148,10 +148,10 @@ impl VerifyOp {
         self.wait()
     }
 
-    fn findings(&self, cx: &Cx<'_>, merged: &MergedPages<'_>) -> Findings {
+    fn find_defective_keys(&self, cx: &Cx<'_>, merged: &MergedPages<'_>) -> Findings {
         let findings = merged.by_key().filter_map(|(store_key, copies)| {
             let key = RecordKey::parse(store_key)?;
-            let defects = self.defects(cx, &key, copies);
+            let defects = self.find_replica_defects(cx, &key, copies);
             let copies = copies
                 .iter()
                 .map(|&(node, row)| (node, row.clone()))
@@ -162,7 +162,7 @@ impl VerifyOp {
     }
 
     /// True if the node's page would have a row for this key, if the node had the record.
-    fn has_listed(&self, node: NodeId, key: &RecordKey) -> bool {
+    fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
         let annex = self.pages.answer(node).and_then(|page| page.annex.as_ref());
         let Some(PageAnnex::Inspection { unlisted, .. }) = annex else {
             return false;
@@ -172,7 +172,7 @@ impl VerifyOp {
             .is_none_or(|keys| !keys.contains(&key.store_key()))
     }
 
-    fn defects(
+    fn find_replica_defects(
         &self,
         cx: &Cx<'_>,
         record_key: &RecordKey,
@@ -185,7 +185,8 @@ impl VerifyOp {
         let owners = cx.cluster.owners(record_key);
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, row) in copies {
-            let owns = owners.contains(node) || cx.cluster.others(record_key).contains(node);
+            let owns =
+                owners.contains(node) || cx.cluster.second_ring_owners(record_key).contains(node);
             if row.digest.is_none() {
                 wrong.push((*node, Defect::Damaged));
             } else if row.is_suspect {
@@ -197,7 +198,7 @@ impl VerifyOp {
         let find = |owner: &NodeId| copies.iter().find(|(node, ..)| node == owner);
         let checked = owners
             .iter()
-            .filter(|owner| self.has_listed(**owner, record_key));
+            .filter(|owner| self.page_covers_key(**owner, record_key));
         // An owner without a record gets hash 0, like a record without versions and clock.
         let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
@@ -205,7 +206,7 @@ impl VerifyOp {
         });
         let states = states.filter_map(|(owner, hash)| hash.map(|hash| (owner, hash)));
         let states: Vec<(NodeId, u64)> = states.collect();
-        let right = most_common(&states);
+        let right = most_common_hash(&states);
         for (owner, hash) in states {
             if hash == 0 && right != Some(0) {
                 wrong.push((owner, Defect::Missing));
@@ -278,7 +279,7 @@ impl Operation for VerifyOp {
 
 /// Returns the hash that most owners hold. In a tie, prefers the first hash of a record over an absent
 /// record (hash 0).
-fn most_common(states: &[(NodeId, u64)]) -> Option<u64> {
+fn most_common_hash(states: &[(NodeId, u64)]) -> Option<u64> {
     let count = |hash: u64| states.iter().filter(|(_, other)| *other == hash).count();
     let mut best: Option<(usize, u64)> = None;
     for (_, hash) in states {
@@ -301,10 +302,10 @@ mod tests {
             let nodes = (1..).map(NodeId::new);
             nodes.zip(hashes.iter().copied()).collect()
         };
-        assert_eq!(most_common(&states(&[7, 8, 8])), Some(8));
-        assert_eq!(most_common(&states(&[0, 8])), Some(8));
-        assert_eq!(most_common(&states(&[8, 0])), Some(8));
-        assert_eq!(most_common(&states(&[0, 0, 8])), Some(0));
-        assert_eq!(most_common(&states(&[])), None);
+        assert_eq!(most_common_hash(&states(&[7, 8, 8])), Some(8));
+        assert_eq!(most_common_hash(&states(&[0, 8])), Some(8));
+        assert_eq!(most_common_hash(&states(&[8, 0])), Some(8));
+        assert_eq!(most_common_hash(&states(&[0, 0, 8])), Some(0));
+        assert_eq!(most_common_hash(&states(&[])), None);
     }
 }

@@ -27,7 +27,7 @@ fn following() -> (Fixture, FeedCursor) {
         fixture.written(put);
     }
     let first = page(&mut fixture, Bytes::new(), 1).unwrap().cursor;
-    let cursor = decode_body(&CursorScope::Feed(BUCKET).open(&first).unwrap()).unwrap();
+    let cursor = decode_body(&CursorScope::Feed(BUCKET).decode_cursor(&first).unwrap()).unwrap();
     (fixture, cursor)
 }
 
@@ -137,7 +137,12 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
 fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
     let (mut fixture, mut cursor) = following();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
-    fixture.node.shared.cluster.catalogue.record_force(forced);
+    fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .record_forced_change(forced);
     assert_eq!(
         forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Ok(true)

@@ -34,39 +34,39 @@ impl ReadOp {
             ReadReply::Hints(held) => held.gc_epoch,
         };
         if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
-            return self.ask_soon(cx);
+            return self.schedule_early_retry(cx);
         }
         match reply {
-            ReadReply::Record(fetched) => self.replica_answered(cx, from, fetched),
-            ReadReply::Hints(held) => self.fallback_answered(cx, from, &held),
+            ReadReply::Record(fetched) => self.on_replica_answer(cx, from, fetched),
+            ReadReply::Hints(held) => self.on_fallback_answer(cx, from, &held),
         }
     }
 
-    fn replica_answered(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: Fetched) -> Flow {
+    fn on_replica_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: Fetched) -> Flow {
         let Fetched {
             state,
             suspect,
             digest,
             ..
         } = fetched;
-        let request = self.calls.request(from);
-        let full = request.is_some_and(|request| request.call.is_full());
+        let request = self.calls.pending_request(from);
+        let full = request.is_some_and(|request| request.call.wants_full_record());
         if digest && full {
             // This digest answers an earlier request. The node has since been asked for its full
             // record.
             return self.wait();
         }
-        self.answered(cx, from);
+        self.record_latency(cx, from);
         if digest && suspect {
             // A suspect record (which may lack versions) does not count towards the quorum, so only
             // its values would be of use. A correct replica never sends it as a digest.
             return self.record_failure(cx, from);
         }
-        let counts = !suspect || self.recovers_by(cx, &state);
+        let counts = !suspect || self.counts_for_recovery(cx, &state);
         match state {
             ReplicaState::Absent => self.record_copy(cx, from, FetchedCopy::Nothing, counts),
             ReplicaState::Present(bytes) => {
-                if let Some(stored) = self.has_same(&bytes) {
+                if let Some(stored) = self.find_decoded_record(&bytes) {
                     return self.record_copy(cx, from, FetchedCopy::Full(stored), counts);
                 }
                 match format::decode(&self.record_key, &bytes) {
@@ -94,7 +94,7 @@ impl ReadOp {
 
     /// Schedules the next request after `AFTER_BEHIND`, by when the outdated replica should have
     /// learnt of the tombstone collection.
-    fn ask_soon(&mut self, cx: &Cx<'_>) -> Flow {
+    fn schedule_early_retry(&mut self, cx: &Cx<'_>) -> Flow {
         self.retry_at = self.retry_at.min(cx.now.mono + AFTER_BEHIND);
         self.wake = self.wake.min(self.retry_at);
         self.wait()
@@ -104,14 +104,14 @@ impl ReadOp {
     /// node recovers its own damaged record. That is safe because all replicas are asked: a lost
     /// version is on one of them, or nowhere. It is not safe during a ring change, since future owners
     /// are not asked. An unreadable record never counts, since it may become readable later.
-    fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
+    fn counts_for_recovery(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
         self.is_recovery()
             && matches!(state, ReplicaState::Present(_))
-            && cx.cluster.others(&self.record_key).is_empty()
+            && cx.cluster.second_ring_owners(&self.record_key).is_empty()
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
-    fn fallback_answered(&mut self, cx: &mut Cx<'_>, from: NodeId, held: &HeldHints) -> Flow {
+    fn on_fallback_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, held: &HeldHints) -> Flow {
         let mut merged = VersionSet::new();
         for (_, bytes) in &held.hints {
             let decoded = format::decode(&self.record_key, bytes);
@@ -133,7 +133,9 @@ impl ReadOp {
     }
 
     /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.
-    fn has_same(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
-        self.full().find(|stored| stored.has_bytes(bytes)).cloned()
+    fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<Stored>> {
+        self.full_records()
+            .find(|stored| stored.has_bytes(bytes))
+            .cloned()
     }
 }

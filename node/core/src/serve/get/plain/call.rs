@@ -29,7 +29,7 @@ pub(super) struct ReadCall {
 
 impl ReadCall {
     /// True if the reply may not leave out large values.
-    pub(super) const fn is_full(&self) -> bool {
+    pub(super) const fn wants_full_record(&self) -> bool {
         self.fetch.full_max.is_none()
     }
 }
@@ -92,7 +92,7 @@ pub(super) enum FetchedCopy {
 
 impl FetchedCopy {
     /// Returns the versions and clock of the fetched record. Large values may have been left out.
-    pub(super) fn outline(&self) -> Option<&VersionSet> {
+    pub(super) fn version_set(&self) -> Option<&VersionSet> {
         match self {
             Self::Nothing => None,
             Self::Full(stored) => Some(&stored.record.version_set),

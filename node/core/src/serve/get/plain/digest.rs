@@ -25,21 +25,21 @@ use crate::{
 
 impl ReadOp {
     /// Returns the full records received so far.
-    pub(super) fn full(&self) -> impl Iterator<Item = &Arc<Stored>> {
+    pub(super) fn full_records(&self) -> impl Iterator<Item = &Arc<Stored>> {
         self.copies().filter_map(|(_, copy)| match copy {
             FetchedCopy::Full(stored) => Some(stored),
             FetchedCopy::Nothing | FetchedCopy::Digest(_) => None,
         })
     }
 
-    pub(super) fn has_full(&self) -> bool {
-        self.full().next().is_some()
+    pub(super) fn has_full_record(&self) -> bool {
+        self.full_records().next().is_some()
     }
 
     /// Returns the record on which all answers agree. None if they differ, or if the local record
     /// is suspect (may lack versions).
-    pub(super) fn agreed(&self) -> Option<Arc<Stored>> {
-        let first = self.full().next().filter(|_| !self.own_suspect)?;
+    pub(super) fn unanimous_record(&self) -> Option<Arc<Stored>> {
+        let first = self.full_records().next().filter(|_| !self.own_suspect)?;
         let mut outline = None;
         let mut same = |known: &FetchedCopy| match known {
             FetchedCopy::Nothing => false,
@@ -67,7 +67,7 @@ impl ReadOp {
         cx: &mut Cx<'_>,
     ) -> Result<Option<VersionSet>, EqualDotsDiffer> {
         let mut merged = VersionSet::new();
-        for stored in self.full() {
+        for stored in self.full_records() {
             merged.sync(&stored.record.version_set)?;
         }
         let mut missing = Vec::new();
@@ -82,8 +82,10 @@ impl ReadOp {
         if missing.is_empty() {
             return Ok(Some(merged));
         }
-        missing.sort_by_key(|(node, _)| (!cx.cluster.reaches(*node), cx.peers.expected(*node)));
-        for node in enough(&missing) {
+        missing.sort_by_key(|(node, _)| {
+            (!cx.cluster.reaches(*node), cx.peers.expected_latency(*node))
+        });
+        for node in choose_nodes_to_fetch(&missing) {
             self.ask(cx, node, true);
         }
         Ok(None)
@@ -92,7 +94,7 @@ impl ReadOp {
 
 /// Chooses which of the nodes that sent digests (`missing`) to ask for full records. Skips a node if a
 /// chosen node's clock covers its clock.
-fn enough(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
+fn choose_nodes_to_fetch(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &Clock)> = Vec::new();
     for (node, clock) in missing {
         if !chosen.iter().any(|(_, other)| other.dominates(clock)) {

@@ -18,7 +18,7 @@ use crate::{
 impl ReadOp {
     /// True if a node is out of reach, silent for too long, or has sent an answer that does not
     /// count towards the quorum.
-    pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn is_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.calls.answer(node) {
             Some(Answer::Copy { counts, .. }) => !counts,
             Some(Answer::Failed) => false,
@@ -35,7 +35,7 @@ impl ReadOp {
         }
         // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
         // as away; its answer counts as a fallback's.
-        let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
+        let is_away = |node| self.fallbacks.contains(&node) || self.is_unavailable(cx, node);
         let away = self
             .quorum
             .voters()
@@ -50,7 +50,7 @@ impl ReadOp {
     /// sent it. A replica that restarts on the minority side of a network partition cannot register
     /// its data directory until the partition heals, and reads there would fail otherwise. True if
     /// the answer now counts.
-    pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn try_count_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
             self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
         if is_taken {
@@ -60,32 +60,32 @@ impl ReadOp {
     }
 
     /// Returns how many more answers the read needs.
-    pub(super) fn lacking(&self, cx: &Cx<'_>) -> usize {
+    pub(super) fn answers_still_needed(&self, cx: &Cx<'_>) -> usize {
         if self.is_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
             return Quorum::all_of(everybody)
-                .lacking(|node| node == cx.cluster.me || self.counts(node));
+                .lacking(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
         let lacking = self.quorum.lacking(|node| self.counts_as_replica(node));
         if self.fallbacks.is_empty() {
             return lacking;
         }
-        let usable_fallbacks = self.fallbacks_answered().min(self.usable_fallbacks(cx));
+        let usable_fallbacks = self.fallback_answer_count().min(self.usable_fallbacks(cx));
         lacking
             .saturating_sub(usable_fallbacks)
-            .max(usize::from(self.knows_nothing()))
+            .max(usize::from(self.is_inconclusive()))
     }
 
     /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
     /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
-    pub(super) fn needs_a_value(&self) -> bool {
-        self.rules.trusts_absence && self.replicas_answered() == 0
+    pub(super) fn cannot_prove_absence(&self) -> bool {
+        self.rules.trusts_absence && self.replica_answer_count() == 0
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
-    pub(super) fn knows_nothing(&self) -> bool {
+    pub(super) fn is_inconclusive(&self) -> bool {
         let has_value = |outline: &VersionSet| outline.live_values(0).next().is_some();
-        self.needs_a_value() && !self.outlines().any(has_value)
+        self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
 
     /// Returns the fallbacks within reach, in the sites that this read asks.
@@ -99,10 +99,10 @@ impl ReadOp {
         let wanted = match self.usable_fallbacks(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
-            _ if self.knows_nothing() => self.quorum.owners().len(),
+            _ if self.is_inconclusive() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
-        if self.fallbacks_answered() >= wanted {
+        if self.fallback_answer_count() >= wanted {
             return None;
         }
         let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
@@ -110,7 +110,7 @@ impl ReadOp {
     }
 
     /// Returns the error for a read that only fallbacks have answered, none of them with a value.
-    pub(super) fn cannot_know(&self, cx: &Cx<'_>) -> ErrorBody {
+    pub(super) fn inconclusive_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
              exists. Try again later, or ask another node. A blind write, without a context, is \

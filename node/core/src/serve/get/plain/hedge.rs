@@ -22,8 +22,8 @@ use crate::{
 
 impl ReadOp {
     /// Returns the pending nodes that have not been hedged, each with the instant at which it will be.
-    fn hedges(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        let requests = self.calls.requests();
+    fn hedge_deadlines(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        let requests = self.calls.pending_requests();
         let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge?)));
         hedges.filter(|(_, at)| self.hedged_until < Some(*at))
     }
@@ -37,7 +37,7 @@ impl ReadOp {
         let Some(node) = cx.peers.due_for_probe(&up, now) else {
             return;
         };
-        let rpc = cx.out.new_handle().rpc();
+        let rpc = cx.out.new_handle().first_rpc_id();
         cx.peers.record_probe(node, rpc, now);
         let fetch = Fetch {
             key: self.record_key.clone(),
@@ -50,7 +50,7 @@ impl ReadOp {
 
     /// Returns when the read must next check for silent nodes.
     fn next_wake(&self, now: Instant) -> Instant {
-        let hedges = self.hedges().map(|(_, at)| at);
+        let hedges = self.hedge_deadlines().map(|(_, at)| at);
         let overdue = Some(self.fallback_at).filter(|at| now < *at);
         hedges.chain(overdue).fold(self.retry_at, Instant::min)
     }
@@ -58,7 +58,7 @@ impl ReadOp {
     pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
-            cx.replica.withdraw(&self.record_key, self.handle);
+            cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
             return self.fail_without_quorum(cx);
         }
         match self.phase {
@@ -70,11 +70,11 @@ impl ReadOp {
                 self.wake = self.next_wake(now);
                 // Check the quorum again: if a replica has now been silent for too long, a fallback
                 // node's answer counts in its place.
-                return self.check(cx);
+                return self.check_quorum(cx);
             }
             ReadPhase::Repairing { .. } => {
                 if self.retry_at <= now && !self.ask_another_replica(cx) {
-                    self.repair_again(cx);
+                    self.resend_repairs(cx);
                 }
                 self.wake = self.retry_at;
             }
@@ -86,34 +86,37 @@ impl ReadOp {
     /// allows it.
     fn hedge(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let slow: Vec<_> = self.hedges().filter(|(_, at)| *at <= now).collect();
+        let slow: Vec<_> = self
+            .hedge_deadlines()
+            .filter(|(_, at)| *at <= now)
+            .collect();
         self.hedged_until = Some(now);
         for (node, _) in slow {
             if node != cx.cluster.me {
                 cx.peers.record_slow_read(node, cx.limits);
             }
-            if let Some(another) = self.next(cx)
+            if let Some(another) = self.next_replica(cx)
                 && cx.peers.hedging.try_hedge()
             {
-                self.ask(cx, another, !self.has_full());
+                self.ask(cx, another, !self.has_full_record());
             }
         }
     }
 
     fn retry(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        for (node, request) in self.calls.requests() {
+        for (node, request) in self.calls.pending_requests() {
             cx.peers.record_timeout(node, now.since(request.since));
         }
         if !self.ask_another(cx) {
-            self.ask_again(cx);
+            self.resend_to_silent(cx);
         }
     }
 
     /// Returns the fastest replica that has not been asked yet. None if the read recovers a damaged
     /// record, because such a read asks all replicas at once.
-    pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        cx.by_speed(self.quorum.owners())
+    pub(super) fn next_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
             .find(|node| !self.calls.is_asked(*node))
             .filter(|_| !self.is_recovery())
@@ -122,22 +125,22 @@ impl ReadOp {
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
     /// none.
     pub(super) fn ask_another(&mut self, cx: &mut Cx<'_>) -> bool {
-        let mut next = self.next(cx);
+        let mut next = self.next_replica(cx);
         if next.is_none() {
             next = self.next_fallback(cx);
             self.fallbacks.extend(next);
         }
         if let Some(node) = next {
-            self.ask(cx, node, !self.has_full());
+            self.ask(cx, node, !self.has_full_record());
         }
         next.is_some()
     }
 
     /// Repeats the request to every silent node, since messages may have been lost.
-    pub(super) fn ask_again(&mut self, cx: &mut Cx<'_>) {
-        let requests = self.calls.requests();
+    pub(super) fn resend_to_silent(&mut self, cx: &mut Cx<'_>) {
+        let requests = self.calls.pending_requests();
         let silent: Vec<_> = requests
-            .map(|(node, request)| (node, request.call.is_full()))
+            .map(|(node, request)| (node, request.call.wants_full_record()))
             .collect();
         let rpc_timeout = silent.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
         for (node, full) in silent {
@@ -152,7 +155,7 @@ impl ReadOp {
     /// Returns when to ask another replica as well (hedge) if `node` has not answered. The local
     /// replica gets a fixed time limit: it mostly answers from memory, so a limit based on its latency
     /// would cause useless timeouts.
-    pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
+    pub(super) fn hedge_deadline(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;
         }
@@ -166,11 +169,11 @@ impl ReadOp {
 
     /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
     /// due.
-    pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
-        if let Some(request) = self.calls.request(node) {
+    pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
+        if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.since);
-            cx.peers.answered(node, elapsed);
-            if self.hedges().any(|(unhedged, _)| unhedged == node) {
+            cx.peers.record_latency(node, elapsed);
+            if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
                 cx.peers.record_fast_read(node, elapsed, cx.limits);
             }
         }

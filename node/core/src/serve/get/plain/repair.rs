@@ -31,7 +31,7 @@ use crate::{
 impl ReadOp {
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
-    fn misses_an_expiry(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
+    fn has_expired_leftover(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
         let is_removed = |dot| {
             merged
                 .siblings()
@@ -46,8 +46,11 @@ impl ReadOp {
     /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
-        let behind = |known: &FetchedCopy| match known.outline() {
-            Some(outline) => !same(outline, &merged) || self.misses_an_expiry(outline, &merged),
+        let behind = |known: &FetchedCopy| match known.version_set() {
+            Some(outline) => {
+                !same_versions_and_clock(outline, &merged)
+                    || self.has_expired_leftover(outline, &merged)
+            }
             None => !merged.clock().is_empty(),
         };
         let mut holders = BTreeSet::new();
@@ -75,7 +78,7 @@ impl ReadOp {
             && !self.repair_quorum.is_met(|node| holders.contains(&node));
         if blocking {
             stale.extend(
-                self.of_the_other_ring(cx)
+                self.other_ring_replicas(cx)
                     .filter(|node| !holders.contains(node) && !self.has_answered(*node)),
             );
         }
@@ -158,7 +161,7 @@ impl ReadOp {
     }
 
     /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
-    fn of_the_other_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+    fn other_ring_replicas(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         self.repair_quorum
             .voters()
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
@@ -171,17 +174,17 @@ impl ReadOp {
     }
 
     /// Handles the completion of a repair of the local record.
-    pub(super) fn repaired_here(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_local_repair_done(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.own_repairs = self.own_repairs.saturating_sub(1);
         if self.outdated_repairs > 0 {
             self.outdated_repairs -= 1;
             return self.wait();
         }
-        self.repaired(cx, cx.cluster.me)
+        self.on_repair_done(cx, cx.cluster.me)
     }
 
     /// Records that a replica holds the result, and replies if enough replicas do.
-    pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    pub(super) fn on_repair_done(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing {
             merged, holders, ..
         } = &mut self.phase
@@ -197,7 +200,7 @@ impl ReadOp {
     }
 
     /// Handles a refused repair by asking another replica, which may hold the result instead.
-    pub(super) fn not_repaired(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
+    pub(super) fn on_repair_refused(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
             refusals.insert(node, why);
             self.ask_another_replica(cx);
@@ -207,7 +210,7 @@ impl ReadOp {
 
     /// Asks the best replica that has not been asked yet. False if there is none.
     pub(super) fn ask_another_replica(&mut self, cx: &mut Cx<'_>) -> bool {
-        let next = self.next(cx);
+        let next = self.next_replica(cx);
         if let Some(node) = next {
             self.ask(cx, node, false);
         }
@@ -224,12 +227,12 @@ impl ReadOp {
             return self.wait();
         }
         let known = self.calls.answer(node).and_then(Answer::copy);
-        let outline = known.and_then(FetchedCopy::outline);
+        let outline = known.and_then(FetchedCopy::version_set);
         let holds = |outline: &VersionSet| {
-            outline.includes(merged) && !self.misses_an_expiry(outline, merged)
+            outline.includes(merged) && !self.has_expired_leftover(outline, merged)
         };
         if outline.is_some_and(holds) {
-            return self.repaired(cx, node);
+            return self.on_repair_done(cx, node);
         }
         self.send_repairs(cx, &[node]);
         self.wait()
@@ -237,15 +240,15 @@ impl ReadOp {
 
     /// Resends the repairs when no replica is left to ask. Messages may have been lost, and a
     /// replica that refused may have room by now.
-    pub(super) fn repair_again(&mut self, cx: &mut Cx<'_>) {
-        self.ask_again(cx);
+    pub(super) fn resend_repairs(&mut self, cx: &mut Cx<'_>) {
+        self.resend_to_silent(cx);
         let ReadPhase::Repairing { holders, .. } = &self.phase else {
             return;
         };
         let lacks = |node: &&NodeId| self.has_answered(**node) && !holders.contains(node);
         let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
         lacking.extend(
-            self.of_the_other_ring(cx)
+            self.other_ring_replicas(cx)
                 .filter(|node| !holders.contains(node)),
         );
         let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
@@ -268,7 +271,7 @@ impl ReadOp {
     }
 
     /// Returns the error for a result that too few replicas had stored by the deadline.
-    pub(super) fn repair_failed(
+    pub(super) fn repair_timeout_error(
         &self,
         cx: &Cx<'_>,
         refusals: &BTreeMap<NodeId, String>,
@@ -292,7 +295,7 @@ impl ReadOp {
 }
 
 /// True if two states have the same versions and the same clock.
-fn same(a: &VersionSet, b: &VersionSet) -> bool {
+fn same_versions_and_clock(a: &VersionSet, b: &VersionSet) -> bool {
     let dots = |(dot, _)| dot;
     a.clock() == b.clock() && a.siblings().map(dots).eq(b.siblings().map(dots))
 }

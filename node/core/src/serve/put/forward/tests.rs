@@ -118,7 +118,7 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
     let bucket = cluster.catalogue.find("strong").unwrap();
     let is_wanted = |key: &String| {
         let record_key = cluster.record_key(&bucket, &key.clone().into(), &[]);
-        !cluster.is_owned_here(&record_key) && meets(&cluster.holders(&record_key))
+        !cluster.is_owned_here(&record_key) && meets(&cluster.owners_in_both_rings(&record_key))
     };
     (0..1_000)
         .map(|number| number.to_string())

@@ -46,13 +46,13 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 impl Derived for Forest {
     fn configure(&mut self, cx: &Cx<'_>) {
-        self.learn(&cx.cluster.catalogue);
+        self.on_catalogue_changed(&cx.cluster.catalogue);
     }
 
     /// Stores the new sum of the record's leaf, or marks the leaf as unknown.
     fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let leaf = leaf_of(write.key.token);
-        let change = self.certain_change(write, &cx.cluster.catalogue);
+        let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
         if change.is_none() {
             self.saved.outdated.insert(leaf);
             if self.is_loading() {
@@ -65,12 +65,12 @@ impl Derived for Forest {
                 (placement, trie.leaf(leaf).wrapping_add(change))
             })
         });
-        batch.push(trees::leaf(leaf, sums));
+        batch.push(trees::put_leaf(leaf, sums));
     }
 
     fn finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
         if let Some(change) = change {
-            self.changed(change, &cx.cluster.catalogue);
+            self.on_record_changed(change, &cx.cluster.catalogue);
         }
     }
 
@@ -78,7 +78,8 @@ impl Derived for Forest {
         let cluster = cx.cluster;
         match loss {
             Loss::Gap(gap) => {
-                (leaf_of(gap.first)..=leaf_of(gap.last)).for_each(|leaf| self.doubt(leaf));
+                (leaf_of(gap.first)..=leaf_of(gap.last))
+                    .for_each(|leaf| self.mark_for_rescan(leaf));
             }
             Loss::Quarantine => {
                 *self = Self::new(&cluster.context_key, cluster.me, cluster.gossip.life());
@@ -91,7 +92,7 @@ impl Derived for Forest {
             // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
             // lost block had sums, the store itself has deleted the seal.
             Loss::Gap(_) => None,
-            Loss::Quarantine => Some(trees::unseal()),
+            Loss::Quarantine => Some(trees::invalidate_trees()),
         }
     }
 
@@ -103,16 +104,16 @@ impl Derived for Forest {
                     Table::Trees,
                     Bounds::new(from, Bytes::new(), BATCH_LEAVES, PAGE_BYTES),
                 ),
-                None => Maintenance::Write(self.save(cx.replica)),
+                None => Maintenance::Write(self.save_outdated_hashes(cx.replica)),
             },
             Trigger::Scanned { page, more } => {
-                self.loaded(page, more, &cx.cluster.catalogue);
+                self.load_hash_page(page, more, &cx.cluster.catalogue);
                 // A bucket may have been dropped since the page with the seal.
-                self.learn(&cx.cluster.catalogue);
+                self.on_catalogue_changed(&cx.cluster.catalogue);
                 // Loading gets half of the time however busy the node is: until it ends, no peer can compare.
                 Maintenance::Wait(busy)
             }
-            Trigger::Written => Maintenance::Wait(self.saved()),
+            Trigger::Written => Maintenance::Wait(self.on_hashes_saved()),
             Trigger::Refused => {
                 for leaf in self.saved.saving.take().unwrap_or_default().leaves {
                     self.saved.outdated.insert(leaf);
@@ -130,10 +131,15 @@ impl Forest {
     }
 
     /// Loads a page of stored leaf hashes into the tries.
-    pub(crate) fn loaded(&mut self, items: ScanResult<'_>, more: bool, catalogue: &Catalogue) {
+    pub(crate) fn load_hash_page(
+        &mut self,
+        items: ScanResult<'_>,
+        more: bool,
+        catalogue: &Catalogue,
+    ) {
         for (key, value) in items.iter().flatten() {
             match trees::parse(key, value) {
-                Some(TreeItem::Seal(check, buckets)) if self.is_current(check) => {
+                Some(TreeItem::Seal(check, buckets)) if self.is_seal_current(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
                         (catalogue.placement(id)? == placement).then_some((id, placement))
@@ -175,29 +181,29 @@ impl Forest {
         self.frontier = LEAVES;
         // Until a leaf without a stored hash is rescanned, give it a hash that no peer can have, so
         // that it never compares as equal.
-        let mut next = self.unread.next(0);
+        let mut next = self.unread.first_at_or_after(0);
         while let Some(leaf) = next {
-            let sum = self.hasher.unreadable_leaf(leaf);
+            let sum = self.hasher.hash_unreadable_leaf(leaf);
             for placement in catalogue.placements() {
                 self.tries.entry(placement).or_default().set(leaf, sum);
             }
-            next = self.unread.next(leaf + 1);
+            next = self.unread.first_at_or_after(leaf + 1);
         }
     }
 
     /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes
     /// are valid.
-    fn is_current(&mut self, check: u64) -> bool {
+    fn is_seal_current(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.life;
         let lives = [(uuid, boot), (uuid, boot.saturating_sub(1))];
         lives
             .into_iter()
-            .any(|life| self.hasher.life(life) == check)
+            .any(|life| self.hasher.hash_boot_identity(life) == check)
     }
 
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
     /// hash is uncertain.
-    fn certain_change(
+    fn exact_hash_delta(
         &mut self,
         write: RecordWrite<'_>,
         catalogue: &Catalogue,
@@ -206,20 +212,20 @@ impl Forest {
         // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
-            && self.is_certain(leaf)
+            && self.is_leaf_up_to_date(leaf)
             && self.saved.may_include(write.key.bucket);
         if !certain || matches!(write.durable, Held::Unreadable) {
             return None;
         }
-        let placement = self.placement(write.key.bucket, leaf, catalogue)?;
+        let placement = self.resolve_placement(write.key.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
-        let new = self.hasher.held(write.key, write.new);
-        let old = self.hasher.held(write.key, write.durable);
+        let new = self.hasher.hash_record(write.key, write.new);
+        let old = self.hasher.hash_record(write.key, write.durable);
         Some((placement, new.wrapping_sub(old)))
     }
 
     /// True if a leaf's hashes in memory include all completed writes.
-    fn is_certain(&self, leaf: u32) -> bool {
+    fn is_leaf_up_to_date(&self, leaf: u32) -> bool {
         let unknown_buckets = self.unknown_buckets.as_ref();
         leaf < self.frontier
             && !self.unread.contains(leaf)
@@ -229,7 +235,7 @@ impl Forest {
 
     /// Returns the store writes for outdated leaf hashes and, if due, for the seal that marks them
     /// valid.
-    fn save(&mut self, replica: &Replica) -> Vec<Write> {
+    fn save_outdated_hashes(&mut self, replica: &Replica) -> Vec<Write> {
         assert!(
             self.saved.saving.is_none(),
             "one batch of sums is written at a time"
@@ -242,31 +248,31 @@ impl Forest {
             buckets.all(|(id, placement)| self.placements.get(id) == Some(placement))
         });
         let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
-        let mut seals = is_due && (holds || self.is_built() && !self.has_work());
+        let mut seals = is_due && (holds || self.is_built() && !self.has_leaves_to_scan());
         let mut writes = Vec::new();
         let mut leaves = Vec::new();
-        let mut next = self.saved.outdated.next(0);
+        let mut next = self.saved.outdated.first_at_or_after(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.frontier) {
             if writes.len() >= BATCH_LEAVES {
                 seals &= holds;
                 break;
             }
-            if self.is_certain(leaf) && !replica.is_writing(leaf) {
+            if self.is_leaf_up_to_date(leaf) && !replica.is_writing_leaf(leaf) {
                 let sums = self
                     .tries
                     .iter()
                     .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
-                writes.push(trees::leaf(leaf, Some(sums)));
+                writes.push(trees::put_leaf(leaf, Some(sums)));
                 leaves.push(leaf);
             } else if seals && !holds {
                 let unknown: Option<std::iter::Empty<_>> = None;
-                writes.push(trees::leaf(leaf, unknown));
+                writes.push(trees::put_leaf(leaf, unknown));
             }
-            next = self.saved.outdated.next(leaf + 1);
+            next = self.saved.outdated.first_at_or_after(leaf + 1);
         }
         if seals {
-            let check = self.hasher.life(self.life);
-            writes.push(trees::seal(
+            let check = self.hasher.hash_boot_identity(self.life);
+            writes.push(trees::mark_trees_valid(
                 check,
                 self.placements
                     .iter()
@@ -281,8 +287,9 @@ impl Forest {
         writes
     }
 
-    /// Handles the completion of the batch from [`save`](Self::save). Returns the pause before the next one.
-    fn saved(&mut self) -> Duration {
+    /// Handles the completion of the batch from [`save_outdated_hashes`](Self::save_outdated_hashes).
+    /// Returns the pause before the next one.
+    fn on_hashes_saved(&mut self) -> Duration {
         let Saving { leaves, seal } = self.saved.saving.take().unwrap_or_default();
         if seal.is_some() {
             self.saved.is_renewed = true;

@@ -118,7 +118,7 @@ impl ForestFixture {
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
         let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1));
-        forest.loaded(&Ok(Vec::new()), false, &catalogue);
+        forest.load_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: Disk::default(),
             forest,
@@ -155,7 +155,7 @@ impl ForestFixture {
                 old,
                 new,
             };
-            self.forest.changed(&change, &self.catalogue);
+            self.forest.on_record_changed(&change, &self.catalogue);
         }
     }
 
@@ -174,7 +174,7 @@ impl ForestFixture {
         let more = page.as_ref().is_ok_and(|(_, more)| *more);
         let items = page.map(|(items, _)| items);
         self.forest
-            .scanned(ticket, &items, more, &self.replica, &self.catalogue)
+            .on_page_scanned(ticket, &items, more, &self.replica, &self.catalogue)
     }
 
     /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
@@ -183,7 +183,7 @@ impl ForestFixture {
         let mut corrected = 0;
         loop {
             self.tickets += 1;
-            let mut next = self.forest.begin(Ticket(self.tickets), true);
+            let mut next = self.forest.begin_scan(Ticket(self.tickets), true);
             let mut over = false;
             while let Some(command) = next {
                 pages += 1;
@@ -203,9 +203,9 @@ impl ForestFixture {
             .disk
             .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
             .unwrap();
-        let differs = self
-            .forest
-            .differs(&self.secret, NodeId::new(1), &items, &self.catalogue);
+        let differs =
+            self.forest
+                .find_mismatch(&self.secret, NodeId::new(1), &items, &self.catalogue);
         assert_eq!(differs, None);
     }
 }
@@ -223,7 +223,7 @@ fn what_is_stored_is_built_and_then_kept_in_step() {
     }
     assert!(!fixture.forest.is_built());
     fixture.round();
-    assert!(fixture.forest.is_sure());
+    assert!(fixture.forest.is_up_to_date());
     fixture.check();
     for (n, token) in (1_000..).zip(tokens().step_by(7)) {
         fixture.put(token, n, true);
@@ -243,7 +243,7 @@ fn writes_beside_a_scan_are_counted_once() {
         let mut n = 1_000;
         for round in 0..20 {
             fixture.tickets += 1;
-            let next = fixture.forest.begin(Ticket(fixture.tickets), true);
+            let next = fixture.forest.begin_scan(Ticket(fixture.tickets), true);
             let mut next = next.or_else(|| panic!("round {round} has nothing to scan"));
             while let Some(command) = next {
                 let mut several = || {
@@ -323,7 +323,7 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
     fixture.put(200 << 55, 7_000, true);
     let doubts = &fixture.forest.doubts;
     assert_eq!(
-        (doubts.next(0), doubts.len()),
+        (doubts.first_at_or_after(0), doubts.len()),
         (Some(leaf), 1),
         "its old sum is not known"
     );

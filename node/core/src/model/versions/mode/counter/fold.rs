@@ -33,25 +33,25 @@ impl Counter {
             owners.contains(&actor.uuid) && self.newest_of(actor.uuid) == Some(actor)
         };
         let mut names: Vec<Actor> = self.shards.keys().copied().collect();
-        names.retain(|actor| !is_open(*actor) && self.is_at_rest(*actor, upto_ms));
+        names.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
         let mut base = Base {
             names,
             upto_ms,
             ..Base::default()
         };
-        base.sums = self.sums(self.folded_shards(&base), self.folded_duplicates(&base));
+        base.sums = self.sums_by_window(self.folded_shards(&base), self.folded_duplicates(&base));
         let is_new = !base.names.is_empty() || self.folded_duplicates(&base).next().is_some();
         is_new.then_some(base)
     }
 
     /// True if there is such a shard, and neither it nor a duplicate about it is newer than `upto_ms`.
-    fn is_at_rest(&self, actor: Actor, upto_ms: u64) -> bool {
+    fn is_shard_idle(&self, actor: Actor, upto_ms: u64) -> bool {
         let mut newer = self
             .duplicates
             .values()
             .filter(|duplicate| upto_ms < duplicate.at_ms);
         let shard = self.shards.get(&actor);
-        shard.is_some_and(|shard| shard.touched_ms() <= upto_ms)
+        shard.is_some_and(|shard| shard.last_increment_ms() <= upto_ms)
             && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
     }
 
@@ -70,8 +70,8 @@ impl Counter {
     /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
     #[must_use]
     pub fn part(&self, base: &Base) -> Option<u128> {
-        let is_at_rest = |actor: &Actor| self.is_at_rest(*actor, base.upto_ms);
-        let sums = self.sums(self.folded_shards(base), self.folded_duplicates(base));
+        let is_at_rest = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
+        let sums = self.sums_by_window(self.folded_shards(base), self.folded_duplicates(base));
         if !base.names.iter().all(is_at_rest) || sums != base.sums {
             return None;
         }

@@ -103,7 +103,7 @@ pub struct Listed {
 }
 
 impl Listed {
-    const fn dated(&self) -> DatedOp {
+    const fn dated_op(&self) -> DatedOp {
         DatedOp {
             at_ms: self.at_ms,
             op: self.increment.op,
@@ -143,13 +143,13 @@ impl Shard {
             .is_some_and(|last| self.deleted.n < last.n)
     }
 
-    pub(super) fn net(&self) -> i64 {
+    pub(super) fn net_total(&self) -> i64 {
         self.now.total.wrapping_sub(self.deleted.total)
     }
 
     /// Lists `new`, and drops what is neither among the last `listed` increments, nor in progress, nor in a
     /// writer table of `room` entries. Returns the dropped increments whose answer is missing.
-    fn list(
+    fn remember_increment(
         &mut self,
         new: Listed,
         listed: usize,
@@ -161,11 +161,14 @@ impl Shard {
         let unlisted = (self.listed.len() + 1).saturating_sub(listed.max(1));
         let (old, young) = self.listed.split_at(if is_due { unlisted } else { 0 });
         let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
-        let dates: Vec<_> = old.iter().map(Listed::dated).collect();
+        let dates: Vec<_> = old.iter().map(Listed::dated_op).collect();
         let mut kept = Vec::with_capacity(self.listed.len() + 1);
         let mut missing = Vec::new();
         let mut open = 0;
-        for (old, retention) in old.iter().zip(writers::retention(&dates, since_ms, room)) {
+        for (old, retention) in old
+            .iter()
+            .zip(writers::decide_retention(&dates, since_ms, room))
+        {
             let answer = answer(old.n);
             open += usize::from(answer == Answer::Open);
             if answer == Answer::Open || retention == Retention::Kept {
@@ -186,7 +189,7 @@ impl Shard {
         Ok(missing)
     }
 
-    pub(super) fn touched_ms(&self) -> u64 {
+    pub(super) fn last_increment_ms(&self) -> u64 {
         let times = self.listed.iter().map(|listed| listed.at_ms);
         times.fold(self.forgotten_ms, u64::max)
     }
@@ -293,7 +296,7 @@ impl Counter {
     /// Returns the newest time of an increment or delete, in unix milliseconds.
     #[must_use]
     pub fn touched_ms(&self) -> u64 {
-        let times = self.shards.values().map(Shard::touched_ms);
+        let times = self.shards.values().map(Shard::last_increment_ms);
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
@@ -334,7 +337,7 @@ impl Counter {
         for actor in &self.base.names {
             self.shards.remove(actor);
         }
-        self.link(&added);
+        self.record_duplicates(&added);
         self.duplicates
             .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
         self.voted = self.voted.max(other.voted);
@@ -344,7 +347,7 @@ impl Counter {
     }
 
     /// Adds each listed copy of these increments to its duplicate. Two copies without a duplicate get one.
-    fn link(&mut self, increments: &BTreeSet<Increment>) {
+    fn record_duplicates(&mut self, increments: &BTreeSet<Increment>) {
         let mut copies = Vec::new();
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
             // The duplicate of an older copy is folded, and would subtract it a second time.
@@ -384,7 +387,7 @@ impl Counter {
         let forgotten = self.shards.values().map(|shard| shard.forgotten_ms);
         let mut listed = self.shards.values().flat_map(|shard| shard.listed.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
-            || listed.any(|listed| listed.dated().stands_for(DatedOp { at_ms, op }))
+            || listed.any(|listed| listed.dated_op().subsumes(DatedOp { at_ms, op }))
     }
 
     /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
@@ -435,7 +438,8 @@ impl Counter {
             at_ms,
         };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
-        repeatable.extend(shard.list(new, listed, room, |n| answer(Dot { actor, n }))?);
+        repeatable
+            .extend(shard.remember_increment(new, listed, room, |n| answer(Dot { actor, n }))?);
         for listed in repeatable
             .iter()
             .filter(|listed| self.base.upto_ms < listed.at_ms)
@@ -485,11 +489,11 @@ impl Counter {
         if !covers {
             return Err(CounterRefusal::Behind);
         }
-        self.remove(seen);
+        self.delete_seen(seen);
         Ok(())
     }
 
-    fn remove(&mut self, seen: &Seen) {
+    fn delete_seen(&mut self, seen: &Seen) {
         for (actor, tally) in &seen.shards {
             if let Some(shard) = self.shards.get_mut(actor) {
                 shard.deleted = shard.deleted.max(*tally);

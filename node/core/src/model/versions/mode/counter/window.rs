@@ -28,11 +28,11 @@ impl Counter {
     /// Returns the windows that have increments which are neither deleted nor known to have expired.
     #[must_use]
     pub fn windows(&self) -> Windows {
-        self.sums(self.shards.values(), self.duplicates.iter())
+        self.sums_by_window(self.shards.values(), self.duplicates.iter())
     }
 
     /// Adds up what is live of the base, these shards and these duplicates.
-    pub(super) fn sums<'a>(
+    pub(super) fn sums_by_window<'a>(
         &self,
         shards: impl Iterator<Item = &'a Shard>,
         duplicates: impl Iterator<Item = (&'a Increment, &'a Duplicate)>,
@@ -46,10 +46,10 @@ impl Counter {
             *sum = sum.wrapping_add(amount);
         };
         for shard in shards.filter(|shard| shard.is_live()) {
-            add(shard.end, shard.net());
+            add(shard.end, shard.net_total());
         }
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.dots.len() > 1) {
-            for end in self.surplus(duplicate) {
+            for end in self.surplus_copy_expiries(duplicate) {
                 add(end, increment.amount.wrapping_neg());
             }
         }
@@ -59,7 +59,7 @@ impl Counter {
 
     /// Returns the ends of those copies of an increment that must not count. Only the copy that ends first
     /// counts, and only while no copy is deleted.
-    fn surplus(&self, duplicate: &Duplicate) -> Vec<End> {
+    fn surplus_copy_expiries(&self, duplicate: &Duplicate) -> Vec<End> {
         let end = |dot: &Dot| {
             // A copy that was folded cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
@@ -92,7 +92,7 @@ impl Counter {
     }
 
     /// Returns the end of an actor's shard, if some of its increments still count.
-    fn live_end(&self, actor: Actor) -> Option<End> {
+    fn live_shard_expiry(&self, actor: Actor) -> Option<End> {
         let shard = self.shards.get(&actor)?;
         (shard.is_live() && self.expired < shard.end).then_some(shard.end)
     }
@@ -101,13 +101,13 @@ impl Counter {
     /// next increment then needs a new shard.
     #[must_use]
     pub fn outlasts(&self, actor: Actor, fresh: End) -> bool {
-        self.live_end(actor).is_some_and(|end| fresh < end)
+        self.live_shard_expiry(actor).is_some_and(|end| fresh < end)
     }
 
     /// Prepares the shard of `actor` for an increment, which must follow. A shard in which nothing counts
     /// joins the first window that ends by `fresh`, or else begins one that ends then.
     pub fn enter_window(&mut self, actor: Actor, fresh: End) {
-        if self.live_end(actor).is_some() {
+        if self.live_shard_expiry(actor).is_some() {
             return;
         }
         let end = self.windows().into_keys().fold(fresh, End::min);

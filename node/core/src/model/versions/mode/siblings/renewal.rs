@@ -13,7 +13,7 @@ use crate::model::versions::{
     dot::Dot,
     mint::{Coordinated, Minter, VersionWrite, coordinate},
     mode::interface::{FirstRead, WriteRules},
-    version_set::{Sibling, VersionSet, superseded},
+    version_set::{Sibling, VersionSet, superseded_op},
 };
 
 /// A renewal must find the value, and tell whether it has expired.
@@ -55,7 +55,7 @@ pub(crate) fn renew(
         dot, version_set, ..
     } = &mut coordinated
     {
-        version_set.renew_with(*dot, now_ms);
+        version_set.convert_to_renewal(*dot, now_ms);
     }
     Ok(coordinated)
 }
@@ -72,7 +72,7 @@ impl Sibling {
     }
 
     /// True if this is a renewed copy of the write that made `other`.
-    fn renews(&self, other: &Self) -> bool {
+    fn is_renewal_of(&self, other: &Self) -> bool {
         self.renewed_at_ms > 0 && self.op == other.op && self.request_hash == other.request_hash
     }
 }
@@ -80,13 +80,13 @@ impl Sibling {
 impl VersionSet {
     /// Turns the new version under `dot` into a renewal: values that are live at `now_ms` take its expiry.
     /// Its operation is remembered, so that a retry is not applied again.
-    pub(crate) fn renew_with(&mut self, dot: Dot, now_ms: u64) {
+    pub(crate) fn convert_to_renewal(&mut self, dot: Dot, now_ms: u64) {
         let Some(at) = self.position(dot) else {
             return;
         };
         let (_, renewal) = self.siblings.remove(at);
         self.recent
-            .remember(superseded(&renewal, renewal.written_at_ms));
+            .remember(superseded_op(&renewal, renewal.written_at_ms));
         self.recent.forget_oldest(renewal.written_at_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
@@ -100,7 +100,7 @@ impl VersionSet {
     }
 
     /// Returns the renewed versions of both states. Call it before a merge drops duplicates.
-    pub(super) fn renewals_with(&self, other: &Self) -> Vec<Sibling> {
+    pub(super) fn renewed_versions_of_both(&self, other: &Self) -> Vec<Sibling> {
         let both = self
             .siblings()
             .chain(other.siblings())
@@ -111,13 +111,13 @@ impl VersionSet {
     }
 
     /// Gives each version the latest of its `renewals`. Returns true if one changed.
-    pub(super) fn adopt(&mut self, renewals: &[Sibling]) -> bool {
+    pub(super) fn apply_renewals(&mut self, renewals: &[Sibling]) -> bool {
         let rank = |sibling: &Sibling| (sibling.expiry_rank(), sibling.value.is_none());
         let mut changed = false;
         for (_, ours) in &mut self.siblings {
             let newer = renewals
                 .iter()
-                .filter(|copy| copy.renews(ours) && rank(ours) < rank(copy));
+                .filter(|copy| copy.is_renewal_of(ours) && rank(ours) < rank(copy));
             let Some(latest) = newer.max_by_key(|copy| rank(copy)) else {
                 continue;
             };
@@ -136,11 +136,13 @@ impl VersionSet {
     /// True if this state has removed a value as expired which `other` has renewed. A digest or a delta of
     /// `other` cannot bring that value back.
     pub(in crate::model::versions) fn lacks_renewed_value(&self, other: &Self) -> bool {
-        let mut expired = self.siblings().filter(|(_, ours)| ours.is_expired_form());
+        let mut expired = self
+            .siblings()
+            .filter(|(_, ours)| ours.is_expiry_tombstone());
         expired.any(|(_, ours)| {
-            other
-                .live_values(0)
-                .any(|(_, theirs)| theirs.renews(ours) && ours.expiry_rank() < theirs.expiry_rank())
+            other.live_values(0).any(|(_, theirs)| {
+                theirs.is_renewal_of(ours) && ours.expiry_rank() < theirs.expiry_rank()
+            })
         })
     }
 }

@@ -80,7 +80,7 @@ pub struct VersionFloor {
 
 impl VersionFloor {
     /// The version of a key before its first write.
-    const fn first(self) -> u64 {
+    const fn unwritten_version(self) -> u64 {
         self.bucket.saturating_add(self.gc_epoch)
     }
 }
@@ -152,7 +152,7 @@ pub enum OpAnswer {
 impl Strong {
     /// True if the key remembers enough to recognise `command` as a retry. If the command is not
     /// found, it is then certainly new.
-    fn remembers(&self, command: &StrongCommand, now_ms: u64) -> bool {
+    fn can_detect_retry(&self, command: &StrongCommand, now_ms: u64) -> bool {
         let wanted = DatedOp {
             at_ms: command.sent_ms,
             op: command.op.hash(),
@@ -160,7 +160,7 @@ impl Strong {
         if self
             .writers
             .iter()
-            .any(|last| last.dated().stands_for(wanted))
+            .any(|last| last.dated_op().subsumes(wanted))
         {
             return false;
         }
@@ -200,7 +200,7 @@ impl NextState {
     fn new(base: &VersionSet, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
         let strong = base.strong().cloned().unwrap_or_else(|| Strong {
-            version: floor.first(),
+            version: floor.unwritten_version(),
             ..Strong::default()
         });
         let last = last.unwrap_or_else(|| Sibling {
@@ -239,7 +239,7 @@ impl NextState {
         // A key below the floor keeps its version until its next write, so that the holder of a lock can
         // still renew it. That write jumps above all versions that may have been lost.
         if self.strong.version < self.floor.bucket {
-            self.strong.version = self.floor.first();
+            self.strong.version = self.floor.unwritten_version();
         }
         self.strong.version += 1;
         self.changed = true;
@@ -284,7 +284,7 @@ impl NextState {
         if !is_new {
             return OpAnswer::Unknown;
         }
-        let outcome = match self.result(command) {
+        let outcome = match self.evaluate_command(command) {
             Ok((value, number)) => {
                 self.op = command.op;
                 self.request_hash = command.request_hash;
@@ -315,7 +315,10 @@ impl NextState {
     }
 
     /// Returns the new value and, for an increment, the sum. `Err` says why the operation is refused.
-    fn result(&self, command: &StrongCommand) -> Result<(Option<Bytes>, Option<i64>), OpRefusal> {
+    fn evaluate_command(
+        &self,
+        command: &StrongCommand,
+    ) -> Result<(Option<Bytes>, Option<i64>), OpRefusal> {
         if command.update == Update::Renew && self.value.is_none() {
             return Err(OpRefusal::NoValue);
         }
@@ -337,7 +340,7 @@ impl NextState {
         let (value, number) = match &command.update {
             Update::Set(value) => (value.clone(), None),
             Update::Increment(by) => {
-                let before = held.map_or(Ok(0), number)?;
+                let before = held.map_or(Ok(0), parse_number)?;
                 let sum = before.checked_add(*by).ok_or(OpRefusal::Range)?;
                 (Some(sum.to_string().into()), Some(sum))
             }
@@ -358,7 +361,7 @@ impl NextState {
 }
 
 /// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
-fn number(value: &[u8]) -> Result<i64, OpRefusal> {
+fn parse_number(value: &[u8]) -> Result<i64, OpRefusal> {
     let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NoNumber)?;
     let number: i64 = text.parse().map_err(|_| OpRefusal::NoNumber)?;
     if text == number.to_string() {
@@ -383,7 +386,7 @@ pub fn apply(
     let answers = commands.iter().map(|command| {
         let is_new = base
             .strong()
-            .is_none_or(|strong| strong.remembers(command, now_ms));
+            .is_none_or(|strong| strong.can_detect_retry(command, now_ms));
         draft.apply(command, is_new, ballot_hash, now_ms)
     });
     let answers = answers.collect();
@@ -412,7 +415,7 @@ pub fn reproposed(
 
 impl NextState {
     fn into_version_set(mut self, ballot: Ballot) -> VersionSet {
-        self.strong.list(&self.applied);
+        self.strong.remember_ops(&self.applied);
         let sibling = Sibling {
             value: self.value,
             content_type: self.content_type,

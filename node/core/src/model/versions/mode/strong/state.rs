@@ -98,7 +98,7 @@ pub struct Strong {
 impl Strong {
     /// Lists the operations of a proposal. Older ones move to the writer table, in steps of [`OPS_STEP`], as
     /// long as [`OPS_KEPT`] remain. An acceptor repeats this to complete a delta.
-    pub(super) fn list(&mut self, proposed: &[KnownOp]) {
+    pub(super) fn remember_ops(&mut self, proposed: &[KnownOp]) {
         let older = self.ops.len();
         self.ops.extend_from_slice(proposed);
         let excess = self.ops.len().saturating_sub(OPS_KEPT).min(older) / OPS_STEP * OPS_STEP;
@@ -113,12 +113,17 @@ impl Strong {
         let unlisted = self.writers.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|known| known.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
-        self.writers =
-            writers::table_of(unlisted, KnownOp::dated, since_ms, &mut self.forgotten_ms).into();
+        self.writers = writers::build_writer_table(
+            unlisted,
+            KnownOp::dated_op,
+            since_ms,
+            &mut self.forgotten_ms,
+        )
+        .into();
     }
 
     /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
-    pub(super) fn applied_under(&self, ballot: Ballot) -> &[KnownOp] {
+    pub(super) fn ops_of_ballot(&self, ballot: Ballot) -> &[KnownOp] {
         let ballot_hash = ballot.short_hash();
         let older = self
             .ops
@@ -145,7 +150,7 @@ pub struct KnownOp {
 }
 
 impl KnownOp {
-    pub(super) const fn dated(&self) -> DatedOp {
+    pub(super) const fn dated_op(&self) -> DatedOp {
         DatedOp {
             at_ms: self.sent_ms,
             op: self.op,

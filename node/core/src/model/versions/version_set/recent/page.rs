@@ -27,7 +27,7 @@ pub struct RecentOp {
 }
 
 impl RecentOp {
-    pub(super) const fn dated(&self) -> DatedOp {
+    pub(super) const fn dated_op(&self) -> DatedOp {
         DatedOp {
             at_ms: self.at_ms,
             op: self.op,
@@ -81,7 +81,7 @@ impl Page {
             return Some(Self::default());
         }
         let page = Self { bytes };
-        page.times_ms()
+        page.time_range_ms()
             .filter(|(oldest, newest)| oldest <= newest)?;
         let is_whole = page.entries().len().is_multiple_of(page.entry_bytes());
         let hashes = page.entries().chunks_exact(page.entry_bytes());
@@ -94,7 +94,7 @@ impl Page {
     }
 
     /// Replaces the bytes by equal ones in another buffer.
-    pub(super) fn share(&mut self, bytes: Bytes) {
+    pub(super) fn reuse_buffer(&mut self, bytes: Bytes) {
         debug_assert_eq!(self.bytes, bytes);
         self.bytes = bytes;
     }
@@ -108,13 +108,13 @@ impl Page {
     }
 
     /// Returns the times of the oldest and of the newest operation.
-    pub(super) fn times_ms(&self) -> Option<(u64, u64)> {
+    pub(super) fn time_range_ms(&self) -> Option<(u64, u64)> {
         let mut header = self.bytes.get(..HEADER_BYTES)?;
         Some((header.get_u64_le(), header.get_u64_le()))
     }
 
     /// Returns the time up to which operations have left the list. Of those, the page has the writer table.
-    pub(super) fn unlisted_ms(&self) -> Option<u64> {
+    pub(super) fn evicted_up_to_ms(&self) -> Option<u64> {
         let mut field = self.bytes.get(16..HEADER_BYTES)?;
         Some(field.get_u64_le())
     }
@@ -122,7 +122,7 @@ impl Page {
     /// Returns the operations, ascending by hash.
     pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
         let entries = self.entries().chunks_exact(self.entry_bytes());
-        entries.map(|entry| self.read(entry))
+        entries.map(|entry| self.decode_entry(entry))
     }
 
     /// Returns the operations from the hash `op` on.
@@ -140,21 +140,21 @@ impl Page {
             }
         }
         let rest = entries[low * size..].chunks_exact(size);
-        rest.map(|entry| self.read(entry))
+        rest.map(|entry| self.decode_entry(entry))
     }
 
     pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
         self.iter_from(op).next().filter(|known| known.op == op)
     }
 
-    fn read(&self, mut entry: &[u8]) -> RecentOp {
+    fn decode_entry(&self, mut entry: &[u8]) -> RecentOp {
         let op = hash_of(entry);
         entry.advance(OpHash::BYTES);
         let request_hash = entry.get_u32_le();
         let after = entry
             .iter()
             .rfold(0, |after, byte| after << 8 | u64::from(*byte));
-        let (oldest, newest) = self.times_ms().unwrap_or_default();
+        let (oldest, newest) = self.time_range_ms().unwrap_or_default();
         RecentOp {
             op,
             request_hash,
@@ -167,7 +167,7 @@ impl Page {
     }
 
     fn entry_bytes(&self) -> usize {
-        HASHES_BYTES + self.times_ms().map_or(0, time_bytes)
+        HASHES_BYTES + self.time_range_ms().map_or(0, time_bytes)
     }
 }
 

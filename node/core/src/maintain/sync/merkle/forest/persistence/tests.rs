@@ -150,7 +150,7 @@ fn without_a_seal_the_trees_are_built_from_the_records() {
         fixture.put(&key, |_| ());
     }
     fixture.pass(2_000);
-    fixture.write(vec![trees::unseal()]);
+    fixture.write(vec![trees::invalidate_trees()]);
     fixture.plant("unknown", Bytes::from_static(b"rotten"));
     assert!(!check(&fixture));
     fixture.restart();

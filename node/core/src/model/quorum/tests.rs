@@ -1,0 +1,172 @@
+//! Examples and laws of quorums.
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// Returns a membership test for `set`, in which bit i stands for node i.
+fn has(set: u8) -> impl Fn(NodeId) -> bool {
+    move |node| set >> node.get() & 1 == 1
+}
+
+fn nodes(set: u8) -> Nodes {
+    let all = (0..8).map(NodeId::new);
+    all.filter(|node| has(set)(*node)).collect()
+}
+
+fn quorum(threshold: Threshold, owners: u8, second: u8) -> Quorum {
+    let [first, second] = [owners, second].map(|set| Quorum::all_of(nodes(set)));
+    first.joint(second).with(threshold)
+}
+
+fn any_quorum() -> impl Strategy<Value = Quorum> {
+    let threshold = prop_oneof![
+        (1..=8_u8, 0..=8_u8).prop_map(|(total, primaries)| Threshold::count(total, primaries)),
+        Just(Threshold::Majority),
+        Just(Threshold::Half),
+        Just(Threshold::All),
+    ];
+    let second = prop_oneof![Just(0), any::<u8>()];
+    (threshold, 1..=u8::MAX, second).prop_map(|(t, owners, second)| quorum(t, owners, second))
+}
+
+/// True if no set of nodes meets `a` while the remaining nodes meet `b`.
+fn overlap(a: &Quorum, b: &Quorum) -> bool {
+    !(0..=u8::MAX).any(|set| a.is_met(has(set)) && b.is_met(has(!set)))
+}
+
+#[test]
+fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
+    let nodes: Nodes = (0..8).map(NodeId::new).collect();
+    let bucket = BucketInfo {
+        n: 3,
+        w: 2,
+        ..BucketInfo::default()
+    };
+    for (asked, needed) in [(None, 3), (Some(2), 2)] {
+        let threshold = Threshold::write(&bucket, asked, None);
+        let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
+        let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
+        assert_eq!(joint.lacking(|node| node.get() < 3), needed);
+    }
+}
+
+proptest! {
+    #[test]
+    fn reads_overlap_writes_in_every_site_during_and_after_a_change_of_n(
+        n in 1..=7_u8, new_n in 1..=7_u8, picks in any::<[u8; 4]>(),
+    ) {
+        let [r, w, pr, pw] = picks.map(|pick| 1 + pick % n);
+        let old = BucketInfo { n, r, w, pr, pw, ..BucketInfo::default() };
+        let mut new = old.clone();
+        QuorumSettings::of(&old).scaled(new_n).apply_to(&mut new);
+        prop_assert!(r + w <= n || new.r + new.w > new_n);
+        prop_assert!([new.r, new.w, new.pr, new.pw].iter().all(|quorum| *quorum <= new_n));
+        for (replicas, writer) in (1..=new_n).flat_map(|count| [(count, &old), (count, &new)]) {
+            let owners = usize::from(replicas);
+            let read = Threshold::of_reads(&new).for_replica_count(replicas);
+            let write = Threshold::of_writes(writer).for_replica_count(replicas);
+            let overlaps = read.votes_needed(owners) + write.votes_needed(owners) > owners;
+            prop_assert!(r.max(pr) + w.max(pw) <= n || overlaps);
+            let votes = read.primary_votes_needed(owners) + write.primary_votes_needed(owners);
+            prop_assert!(pr + pw <= n || votes > owners);
+        }
+    }
+
+    #[test]
+    fn a_joint_write_overlaps_the_reads_of_both_rings(
+        old in 1..=u8::MAX, new in 1..=u8::MAX, spare in 0..3_u8, pick in any::<u8>(),
+    ) {
+        // `old` and `new` are bit sets of owners. The replication factor n may exceed the size of either.
+        let n = u8::try_from(old.count_ones().max(new.count_ones())).unwrap() + spare;
+        let w = 1 + pick % n;
+        let write = Threshold::count(w, 0);
+        for (write, read) in [
+            (write, Threshold::count(n + 1 - w, 0)),
+            (write, write.overlapping().for_replica_count(n)),
+            (Threshold::Majority, write.overlapping().for_replica_count(n)),
+            (Threshold::Majority, Threshold::Majority),
+            (Threshold::Half, Threshold::Majority),
+        ] {
+            for ring in [old, new] {
+                prop_assert!(overlap(&quorum(write, old, new), &quorum(read, ring, 0)));
+            }
+        }
+    }
+
+    #[test]
+    fn exactly_the_majorities_overlap_each_other(quorum in any_quorum()) {
+        let quorum = quorum.first_ring();
+        prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
+    }
+
+    #[test]
+    fn more_votes_never_undo_a_quorum(quorum in any_quorum(), sets in any::<[u8; 4]>()) {
+        let [agreed, more, covered, more_covered] = sets;
+        let few = nodes(covered);
+        let many = nodes(covered | more_covered);
+        for (few, many) in [
+            (SloppyFallbacks::For(&few), SloppyFallbacks::For(&many)),
+            (SloppyFallbacks::Spare(&few), SloppyFallbacks::Spare(&many)),
+        ] {
+            let was_met = quorum.is_met_with(has(agreed), few);
+            prop_assert!(!was_met || quorum.is_met_with(has(agreed | more), many));
+        }
+        prop_assert!(quorum.is_met(has(u8::MAX)) && !quorum.is_met(has(0)));
+    }
+
+    #[test]
+    fn all_answers_agree_with_each_other(quorum in any_quorum(), agreed in any::<u8>()) {
+        let is_met = quorum.is_met(has(agreed));
+        prop_assert_eq!(quorum.lacking(has(agreed)) == 0, is_met);
+        prop_assert_eq!(quorum.can_be_met(has(!agreed)), is_met);
+        prop_assert!(quorum.room_for_stand_ins(has(agreed)) <= quorum.lacking(has(agreed)));
+        let chosen = quorum.first_enough(nodes(agreed));
+        prop_assert_eq!(quorum.is_met(|node| chosen.contains(&node)), is_met);
+        let all = quorum.with(Threshold::All).is_met(has(agreed));
+        prop_assert_eq!(quorum.missing(has(agreed)).next().is_none(), all);
+    }
+
+    #[test]
+    fn non_owners_do_not_count_and_no_owner_counts_twice(
+        quorum in any_quorum(), agreed in any::<u8>(),
+    ) {
+        let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));
+        let twice = quorum.is_met_with(has(agreed), SloppyFallbacks::For(&nodes(agreed)));
+        prop_assert_eq!(twice, of_voters);
+    }
+}
+
+#[test]
+fn fallbacks_count_towards_w_but_not_towards_pw() {
+    let two = nodes(0b110);
+    for usable_fallbacks in [SloppyFallbacks::For(&two), SloppyFallbacks::Spare(&two)] {
+        let short = |threshold| {
+            let quorum = quorum(threshold, 0b111, 0);
+            let shortfall = quorum.shortfall(has(0b001), usable_fallbacks);
+            shortfall.map(|short| (short.needed, short.of_primaries))
+        };
+        assert_eq!(short(Threshold::count(3, 1)), None);
+        assert_eq!(short(Threshold::count(3, 2)), Some((2, true)));
+        assert_eq!(short(Threshold::Majority), Some((2, true)));
+    }
+}
+
+#[test]
+fn each_ring_is_counted_by_its_own_size() {
+    let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
+    let shortfall = growing
+        .shortfall(has(0b001), SloppyFallbacks::NONE)
+        .unwrap();
+    assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
+    assert!(growing.is_met(has(0b011)) && !growing.is_met(has(0b110)));
+    assert_eq!(growing.primaries(has(0b011)), 2);
+    assert_eq!(growing.voters().count(), 3);
+}
+
+#[test]
+fn a_key_without_owners_has_no_quorum() {
+    for threshold in [Threshold::count(2, 0), Threshold::Half, Threshold::All] {
+        assert!(!quorum(threshold, 0, 0).is_met(has(u8::MAX)));
+    }
+}
