@@ -181,7 +181,7 @@ fn refusals_neither_flood_nor_forge_the_audit_log() {
         403
     );
     admin.put("/v1/buckets/x%0Aforged", b"{}", &[]);
-    admin.put("/v1/buckets/maintenance_queue", b"{}", &[]);
+    admin.put("/v1/buckets/orders", b"{}", &[]);
     wait_for_audit(
         &dev,
         &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""],

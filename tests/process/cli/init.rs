@@ -249,7 +249,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
     );
     step_without_n3("trust");
     wait_until("the status names n3", || {
-        status().contains("CAs: n3 | n1, n2.")
+        status().contains("authorities: n3 | n1, n2.")
     });
     step_without_n3("sign");
     wait_until("n3 may not stop", || {
