@@ -125,7 +125,7 @@ struct BatchOperation {
 }
 
 impl BatchOperation {
-    fn into_request(
+    fn node_request(
         &self,
         name: Name,
         timeout_ms: u32,
@@ -391,7 +391,7 @@ fn start_operation(
     let may_be_strong = |bucket: &str| web.host.may_be_strong(bucket);
     let translated = name
         .clone()
-        .and_then(|name| operation.into_request(name, timeout_ms, may_be_strong));
+        .and_then(|name| operation.node_request(name, timeout_ms, may_be_strong));
     let valid = translated.as_ref().ok();
     let begun = PendingOperation {
         bucket: operation.bucket,
@@ -439,7 +439,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        let translated = operation.into_request(Name::plain(key), 7, |_| false);
+        let translated = operation.node_request(Name::plain(key), 7, |_| false);
         translated
             .map(|valid| valid.request)
             .map_err(|error| error.code)

@@ -234,7 +234,7 @@ mod tests {
         let offer = |frame| {
             send_queue
                 .try_push_large(Bytes::from_static(frame))
-                .unwrap()
+                .unwrap();
         };
         offer(b"one");
         let unacknowledged = send_queue.pop_chunk();
