@@ -17,6 +17,7 @@ pub mod limit;
 pub mod maintenance;
 pub mod name;
 pub mod op_id;
+mod progress;
 pub mod query;
 pub mod request;
 pub mod response;
@@ -45,6 +46,7 @@ pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{IdParts, Writers};
+pub use progress::JobProgress;
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,

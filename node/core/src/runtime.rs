@@ -5,6 +5,7 @@ pub(crate) mod context;
 pub(crate) mod derived;
 pub(crate) mod gather;
 pub mod governor;
+pub(crate) mod meter;
 pub(crate) mod operation;
 mod origin;
 pub(crate) mod read_repair;

@@ -11,6 +11,10 @@
 //! that the governor can measure latency without them. It never learns the usual latency while a job
 //! works, however long that takes.
 //!
+//! Missing copies are a risk to clients too. So rebuilds, ring changes and hints together get at least the
+//! *transfer share*. Their pages are charged by size. On a busy node, a page spends most of its time in queues
+//! behind requests, and a pause in proportion to that time would slow the job down twice.
+//!
 //! Distance is not load. A request may take a few round trips to the farthest member without being
 //! slow, and the time that a step of a job spends on the network is rest, not work.
 //!
@@ -44,6 +48,23 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
 /// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
+
+/// The transfer share of a new cluster, in percent.
+pub(crate) const TRANSFER_PERCENT: u8 = 25;
+/// The time that a page is charged for each record and each KiB: about what the storage engine needs.
+const RECORD_TIME: Duration = Duration::from_micros(6);
+const KIB_TIME: Duration = Duration::from_micros(6);
+
+/// A page that a rebuild, a ring change or hinted handoff has moved.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageWork {
+    pub(crate) records: usize,
+    pub(crate) bytes: usize,
+    /// When the work on the page began. The time since then counts towards the pause.
+    pub(crate) begun: Instant,
+    /// The share of its time that the other node grants, in thousandths.
+    pub(crate) peer_share: u32,
+}
 
 /// The kind of a client's request. Each has its own usual latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +108,7 @@ pub(crate) enum Work {
     Scrub = 1,
     /// Removing expired values.
     Expiry = 2,
-    /// Receiving the data that a ring change moves here.
+    /// Moving records for a rebuild, a ring change or hinted handoff.
     Transfer = 3,
     /// Building an index, or deleting one.
     Index = 4,
@@ -100,6 +121,10 @@ pub(crate) const WORKS: [&str; 5] = ["compare", "scrub", "expiry", "transfer", "
 #[derive(Debug)]
 pub(crate) struct Governor {
     share: u32,
+    /// The least share of rebuilds, ring changes and hints, in thousandths.
+    transfer_share: u32,
+    /// The pages moved so far have used up their share of the time until then.
+    next_page: Instant,
     /// The round trip to the farthest member.
     distance: Duration,
     asked: [RequestLatency; 4],
@@ -120,6 +145,8 @@ impl Default for Governor {
     fn default() -> Self {
         Self {
             share: SHARE_ALL,
+            transfer_share: u32::from(TRANSFER_PERCENT) * 10,
+            next_page: Instant::START,
             distance: Duration::ZERO,
             asked: std::array::from_fn(|_| RequestLatency::new()),
             ends: None,
@@ -223,11 +250,36 @@ impl Governor {
         step: Duration,
         lent: u32,
     ) -> Duration {
+        self.count_step(work, step);
+        let own = self.untracked_pause(step);
+        own.max(pause_at_share(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
+    }
+
+    /// Returns how long a rebuild, a ring change or hinted handoff must pause after a page. All their pages
+    /// have one budget, however many move at once.
+    pub(crate) fn pause_after_page(&mut self, now: Instant, page: PageWork) -> Duration {
+        let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let cost = RECORD_TIME * times(page.records) + KIB_TIME * times(page.bytes >> 10);
+        self.count_step(Work::Transfer, cost);
+        self.worked = true;
+        let share = self.share.min(page.peer_share).max(self.transfer_share);
+        if share >= SHARE_ALL || cost.is_zero() {
+            return Duration::ZERO;
+        }
+        // The pauses for measurements must not come out of the share.
+        let period = cost * SHARE_ALL / share * (ROUND - SILENT - 2) / ROUND;
+        self.next_page = self.next_page.max(page.begun) + period;
+        if self.next_page <= now {
+            // The job gets less than its share as it is.
+            return Duration::ZERO;
+        }
+        self.next_page.since(now).max(self.measurement_pause())
+    }
+
+    fn count_step(&mut self, work: Work, step: Duration) {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
         *spent = spent.saturating_add(us);
-        let own = self.untracked_pause(step);
-        own.max(pause_at_share(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
     }
 
     /// The total time that each job has worked.

@@ -1,0 +1,115 @@
+//! Measures a long job: bytes done, rate, and time left.
+//!
+//! No job knows its bytes in advance. But keys are hashed, so the part of its tokens that a job has covered
+//! is about the part of its work.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_wire::JobProgress;
+
+/// The rate is an average over one to two of these intervals.
+const INTERVAL: Duration = Duration::from_secs(15);
+const MILLION: u32 = 1_000_000;
+
+/// The progress of one job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Meter {
+    latest: Sample,
+    /// The rate is measured from this sample on.
+    base: Sample,
+    next_base: Sample,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    bytes: u64,
+    millionths: u32,
+}
+
+impl Meter {
+    /// Begins to measure a job that has come this far: zeros, unless it resumes.
+    pub(crate) const fn new(now: Instant, bytes: u64, millionths: u32) -> Self {
+        let sample = Sample {
+            at: now,
+            bytes,
+            millionths,
+        };
+        Self {
+            latest: sample,
+            base: sample,
+            next_base: sample,
+        }
+    }
+
+    /// Counts a step of `bytes`, after which `millionths` of the job are done.
+    pub(crate) fn advance(&mut self, now: Instant, bytes: u64, millionths: u32) {
+        self.latest = Sample {
+            at: now,
+            bytes: self.latest.bytes.saturating_add(bytes),
+            millionths,
+        };
+        if now.since(self.next_base.at) >= INTERVAL {
+            self.base = std::mem::replace(&mut self.next_base, self.latest);
+        }
+    }
+
+    /// The bytes done. A job stores them with its cursor.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.latest.bytes
+    }
+
+    pub(crate) fn progress(&self, now: Instant) -> JobProgress {
+        let Self { latest, base, .. } = self;
+        let ms = now.since(base.at).as_millis();
+        let rate = (u128::from(latest.bytes - base.bytes) * 1_000).checked_div(ms);
+        let covered = u128::from(latest.millionths.saturating_sub(base.millionths));
+        let ms_left =
+            (u128::from(MILLION.saturating_sub(latest.millionths)) * ms).checked_div(covered);
+        JobProgress {
+            bytes: latest.bytes,
+            millionths: latest.millionths,
+            bytes_per_second: rate.and_then(|rate| rate.try_into().ok()).unwrap_or(0),
+            seconds_left: ms_left.and_then(|ms| ms.div_ceil(1_000).try_into().ok()),
+        }
+    }
+}
+
+/// Returns the part of all tokens that lies below `token`, in millionths.
+pub(crate) fn millionths_below(token: u64) -> u32 {
+    u32::try_from((u128::from(token) * u128::from(MILLION)) >> u64::BITS).unwrap_or(MILLION)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u32) -> Instant {
+        Instant::START + Duration::from_secs(seconds.into())
+    }
+
+    #[test]
+    fn work_before_a_restart_counts_as_done_but_not_for_the_rate() {
+        let mut meter = Meter::new(at(0), 5_000, 500_000);
+        assert_eq!(meter.progress(at(0)).seconds_left, None);
+        meter.advance(at(10), 1_000, 600_000);
+        let expected = JobProgress {
+            bytes: 6_000,
+            millionths: 600_000,
+            bytes_per_second: 100,
+            seconds_left: Some(40),
+        };
+        assert_eq!(meter.progress(at(10)), expected);
+    }
+
+    #[test]
+    fn the_rate_follows_a_change_of_pace_and_falls_during_a_stall() {
+        let mut meter = Meter::new(at(0), 0, 0);
+        for second in 1..=100 {
+            meter.advance(at(second), if second < 70 { 1_000 } else { 10 }, second);
+        }
+        assert_eq!(meter.progress(at(100)).bytes_per_second, 10);
+        assert_eq!(meter.progress(at(1_000)).bytes_per_second, 0);
+    }
+}
