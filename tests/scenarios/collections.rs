@@ -131,6 +131,32 @@ fn with_a_worked_off_queue(mut options: Options) -> Story {
     story
 }
 
+#[test]
+fn a_waiter_for_a_prefix_is_woken_by_its_item() {
+    let mut story = with_a_collection(Options::calm(5));
+    let item = in_order(&story)[7];
+    let owner = story.owner(0, 0);
+    let mut query = query(&story, false, 2);
+    query.range.prefix = Some(story.world.workload.name(item).sort);
+    let Some(Response::Found(seen)) = story.ask(owner, Request::Query(query.clone()), 1_000) else {
+        panic!("no page");
+    };
+    let watched = Watched::Items {
+        query,
+        unless: seen.digest,
+    };
+    let request = WaitRequest {
+        watched,
+        wait_ms: 4_000,
+        timeout_ms: 9_000,
+    };
+    let waiter = story.send_operator(owner, Request::Wait(Box::new(request)), 9_000);
+    story.wait(500);
+    story.put(owner, item, None);
+    let answer = story.hear_operator(waiter);
+    assert!(matches!(answer, Some(Response::Found(_))), "{answer:?}");
+}
+
 /// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.
 fn changed(story: &mut Story, seen: &QueryReply, timeout_ms: u32) -> Option<QueryReply> {
     let request = Request::Wait(Box::new(WaitRequest {

@@ -123,7 +123,8 @@ impl Story {
         }
     }
 
-    fn hear_operator(&mut self, serial: u64) -> Option<Response> {
+    /// Waits for the answer to [`send_operator`](Self::send_operator).
+    pub fn hear_operator(&mut self, serial: u64) -> Option<Response> {
         self.hear(serial);
         let heard = self.world.heard.as_ref().and_then(|all| all.get(&serial));
         let Some(Heard::Answer(response, _)) = heard else {

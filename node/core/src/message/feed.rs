@@ -1,6 +1,7 @@
 //! What a node sends to follow the log of a member, or to watch its records.
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::{
     BucketId,
@@ -25,9 +26,33 @@ pub struct Interest {
     pub first: u64,
     /// The last token, included.
     pub last: u64,
-    /// Narrows a watch to the record whose name has this hash. The items of a collection share one token.
+    /// Narrows a watch to some items of a collection, which all share one token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub item: Option<u64>,
+    pub item: Option<NamePrefix>,
+}
+
+/// The records whose names begin alike. A collision of hashes only causes a needless read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NamePrefix {
+    /// The length of the prefix in bytes, or [`WHOLE`](Self::WHOLE).
+    pub length: u8,
+    /// The XXH3 hash of the prefix.
+    pub hash: u64,
+}
+
+impl NamePrefix {
+    /// The length that stands for a whole name, however long.
+    pub const WHOLE: u8 = u8::MAX;
+
+    /// Returns the prefix of `length` bytes, or the whole name if that is shorter.
+    #[must_use]
+    pub fn of(name: &[u8], length: u8) -> Self {
+        let prefix = name.get(..length.into()).filter(|_| length != Self::WHOLE);
+        Self {
+            length,
+            hash: xxh3_64(prefix.unwrap_or(name)),
+        }
+    }
 }
 
 impl Interest {

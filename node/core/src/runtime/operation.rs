@@ -3,6 +3,7 @@
 //! An [`Operation`] is a state machine. The table gives it one [`Input`] at a time, and keeps its timeout.
 //! The id of each request to a peer contains the operation's handle, so replies find their way back. Only a
 //! new cluster configuration concerns all operations; every other input finds its own through an index.
+//! Waiters can be very many, so that configuration and their timeouts reach them in slices.
 //!
 //! To add an operation, implement the trait, ask peers through a `Gather`, and start it with [`Cx::spawn`].
 
@@ -29,12 +30,16 @@ use crate::{
 
 /// The shortest time between two timeouts of an operation. One that asks for a past instant would spin.
 const TIMEOUT_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// The most operations that are woken at once. Other inputs get their turn before the next slice.
+const SLICE: usize = 512;
 
 #[derive(Debug)]
 struct Running {
     operation: Box<dyn Operation>,
     timeout: Instant,
     tags: Tags,
+    /// The number of configurations that the operation has been told of.
+    configs: u64,
 }
 
 /// Operations, ordered by one of their properties.
@@ -60,6 +65,12 @@ pub(crate) struct Operations {
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
     forwarded: usize,
+    /// How often the cluster configuration has changed.
+    configs: u64,
+    /// From this handle on, waiters may not know the newest configuration.
+    replan_from: Option<OpHandle>,
+    /// When the next slice begins, if the last one has left work.
+    next_slice: Option<Instant>,
 }
 
 impl Operations {
@@ -94,6 +105,7 @@ impl Operations {
             operation,
             timeout,
             tags,
+            configs: self.configs,
         };
         self.running.insert(handle, running);
     }
@@ -139,6 +151,14 @@ impl Operations {
             return;
         };
         let is_timeout = matches!(input, Input::Timeout);
+        if running.configs != self.configs {
+            self.replan(cx, handle);
+            // The new plan has its own timeout.
+            if !is_timeout {
+                self.step(cx, handle, input);
+            }
+            return;
+        }
         let mut flow = running.operation.step(cx, input);
         if is_timeout && let Flow::Until(next) = &mut flow {
             *next = (*next).max(cx.now.mono + TIMEOUT_INTERVAL_MIN);
@@ -171,16 +191,22 @@ impl Operations {
 
     /// Returns the earliest timeout of all operations.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.by_timeout.first().map(|(timeout, _)| *timeout)
+        let first = self.by_timeout.first().map(|(timeout, _)| *timeout);
+        self.next_slice.or(first)
     }
 
-    /// Wakes every operation that is due.
+    /// Wakes a slice of the operations that are due.
     pub(crate) fn wake_due(&mut self, cx: &mut Cx<'_>) {
-        while let Some(&(timeout, handle)) = self.by_timeout.first()
-            && timeout <= cx.now.mono
-        {
-            self.step(cx, handle, Input::Timeout);
+        self.replan_slice(cx);
+        for _ in 0..SLICE {
+            match self.by_timeout.first() {
+                Some(&(timeout, handle)) if timeout <= cx.now.mono => {
+                    self.step(cx, handle, Input::Timeout)
+                }
+                Some(_) | None => return,
+            }
         }
+        self.next_slice = Some(cx.now.mono + TIMEOUT_INTERVAL_MIN);
     }
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
@@ -198,7 +224,37 @@ impl Operations {
     /// Tells every operation that the cluster configuration has changed.
     pub(crate) fn on_config_changed(&mut self, cx: &mut Cx<'_>) {
         self.register_spawned(cx);
-        for handle in self.running.keys().copied().collect::<Vec<_>>() {
+        self.configs += 1;
+        let is_urgent = |(_, handle): &&(Slots, OpHandle)| !self.running[handle].tags.is_waiter;
+        let urgent = self
+            .by_kind
+            .values()
+            .flat_map(|of_kind| of_kind.iter().take_while(is_urgent));
+        for handle in urgent.map(|(_, handle)| *handle).collect::<BTreeSet<_>>() {
+            self.replan(cx, handle);
+        }
+        self.replan_from = Some(OpHandle(0));
+        self.replan_slice(cx);
+    }
+
+    fn replan_slice(&mut self, cx: &mut Cx<'_>) {
+        if let Some(from) = self.replan_from {
+            let mut rest = self.running.range(from..).map(|(handle, _)| *handle);
+            let slice: Vec<_> = rest.by_ref().take(SLICE).collect();
+            self.replan_from = rest.next();
+            for handle in slice {
+                self.replan(cx, handle);
+            }
+        }
+        self.next_slice = self.replan_from.map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
+    }
+
+    /// Tells an operation of the newest configuration, unless it knows that.
+    fn replan(&mut self, cx: &mut Cx<'_>, handle: OpHandle) {
+        if let Some(running) = self.running.get_mut(&handle)
+            && running.configs != self.configs
+        {
+            running.configs = self.configs;
             self.step(cx, handle, Input::Replan);
         }
     }

@@ -86,6 +86,9 @@ pub(crate) struct Tags {
     /// True if local writes count towards a quorum. Their results are then held back while the node may not
     /// acknowledge writes.
     pub(crate) counts_copies: bool,
+    /// True for all operations of a type that mostly sleeps. Their [`Input::Replan`] may come a moment late,
+    /// but before any other input.
+    pub(crate) is_waiter: bool,
 }
 
 impl Tags {

@@ -188,3 +188,14 @@ fn a_pending_member_that_gets_a_place_keeps_its_address() {
     let placed = cluster.config.member(node(4)).expect("it joins");
     assert_eq!(cluster.with_current_address(placed), moved(4));
 }
+
+#[test]
+fn an_old_list_does_not_bring_back_a_member_that_was_given_up() {
+    let mut shared = shared(3);
+    let Shared { cluster, out, .. } = &mut shared;
+    let mut before = settled(&cluster.config, &[1, 2, 3, 4]);
+    before.dead = vec![node(4)];
+    cluster.retain_departed_members(out, &before);
+    cluster.merge_members(out, &record(&member(4), 0));
+    assert!(!cluster.is_known_node(node(4)));
+}

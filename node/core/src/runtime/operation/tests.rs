@@ -32,6 +32,7 @@ impl Operation for Counter {
             request: Some(self.request),
             slots: self.slots,
             is_forwarded: true,
+            is_waiter: true,
             ..Tags::default()
         }
     }
@@ -90,6 +91,34 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
     let inputs =
         [0, 1, 2, 3].map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs);
     assert_eq!(inputs, [0, 0, 1, 2]);
+}
+
+#[test]
+fn a_configuration_and_timeouts_reach_many_waiters_in_slices() {
+    let mut shared = shared(3);
+    let mut operations = Operations::default();
+    let count = 3 * SLICE as u64;
+    for number in 0..count {
+        operations.register(OpHandle(number), counter(number, Slots::None));
+    }
+    let inputs = |operations: &mut Operations| -> usize {
+        (0..count)
+            .map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs as usize)
+            .sum()
+    };
+    operations.on_config_changed(&mut shared.cx());
+    assert_eq!(inputs(&mut operations), SLICE);
+    operations.cancel(&mut shared.cx(), &[RequestId(count - 1)].into());
+    assert_eq!(
+        inputs(&mut operations),
+        SLICE + 2,
+        "the configuration comes before any other input"
+    );
+    for (ms, slices, more) in [(1, 2, 2), (2, 3, 1), (10, 4, 1), (11, 5, 1)] {
+        assert_eq!(operations.next_timeout(), Some(Instant::START + ms * MS));
+        at(&mut shared, &mut operations, ms * MS);
+        assert_eq!(inputs(&mut operations), slices * SLICE + more);
+    }
 }
 
 #[test]

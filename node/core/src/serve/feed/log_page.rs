@@ -82,3 +82,42 @@ fn check_not_trimmed(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusa
         Some(_) | None => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        message::feed::Interest,
+        node::fixture::shared,
+        storage::{
+            BucketId, Write,
+            feed::{LogPosition, store_floors},
+        },
+    };
+
+    #[test]
+    fn a_scan_that_a_trim_has_overtaken_gives_no_page() {
+        let bucket = BucketId(1);
+        let Write::Put { value, .. } = store_floors(&[(bucket, LogPosition(1, 5))].into()) else {
+            panic!("floors are stored");
+        };
+        let logs = Logs::new(&shared(3).cluster, 2, Some(&value));
+        for (after, outcome) in [(4, Err(PageRefusal::LogTrimmed)), (5, Ok(()))] {
+            let interest = Interest {
+                bucket,
+                first: 0,
+                last: u64::MAX,
+                item: None,
+            };
+            let request = LogRequest {
+                interest,
+                after: Some(LogPosition(1, after)),
+                watches: false,
+            };
+            assert_eq!(
+                add_entries(&mut LogPage::default(), &logs, &request, &[], false),
+                outcome
+            );
+        }
+    }
+}

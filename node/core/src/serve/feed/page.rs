@@ -567,6 +567,9 @@ impl Operation for FeedOp {
     }
 
     fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
+        Tags {
+            is_waiter: true,
+            ..Tags::cancellable(self.origin)
+        }
     }
 }

@@ -18,16 +18,16 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorBody, ErrorCode, QueryReply, Response, Source, Version, WaitRequest, Watched,
+    ErrorBody, ErrorCode, QueryReply, Range, Response, Source, Version, WaitRequest, Watched,
 };
 
 use super::{
     page::{acquire_permit, report_permit_timeout, wait_deadline},
-    watchers::{RENEWAL_INTERVAL, is_notification, item_hash},
+    watchers::{RENEWAL_INTERVAL, is_notification},
 };
 use crate::{
     effect::notice::Notice,
-    message::feed::{Interest, WatchRequest},
+    message::feed::{Interest, NamePrefix, WatchRequest},
     model::{
         quorum::Threshold,
         versions::{BadContext, Context, Stamp},
@@ -46,8 +46,8 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The longest pause between two reads. A waiter for a page watches its whole collection, so a busy one
-/// notifies it all the time.
+/// The longest pause between two reads. A waiter for a page also watches items beyond it, so a busy
+/// collection may notify it all the time.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
 const LONG_WAIT_MS_MAX: u32 = 60_000;
@@ -224,9 +224,22 @@ impl WaitOp {
             bucket: self.record_key.bucket,
             first: self.record_key.token,
             last: self.record_key.token,
-            item: matches!(self.watched, Watched::Key { .. }).then(|| item_hash(&self.record_key)),
+            item: self.watched_names(),
         };
         self.watches.ask_all(cx, owners, &request(interest));
+    }
+
+    /// Returns what the names of all watched records begin with; `None` for a whole collection.
+    fn watched_names(&self) -> Option<NamePrefix> {
+        let name = &self.record_key.key[..];
+        let Watched::Items { query, .. } = &self.watched else {
+            return Some(NamePrefix::of(name, NamePrefix::WHOLE));
+        };
+        let prefix = [name, common_prefix(&query.range)?].concat();
+        let length = u8::try_from(prefix.len())
+            .unwrap_or(u8::MAX)
+            .min(NamePrefix::WHOLE - 1);
+        Some(NamePrefix::of(&prefix, length))
     }
 
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
@@ -409,6 +422,26 @@ impl WaitOp {
     }
 }
 
+/// Returns bytes with which all sort keys in a range begin.
+fn common_prefix(range: &Range) -> Option<&[u8]> {
+    let between = range
+        .from
+        .as_deref()
+        .zip(range.to.as_deref())
+        .map(|(from, to)| {
+            &from[..from
+                .iter()
+                .zip(to)
+                .take_while(|(low, high)| low == high)
+                .count()]
+        });
+    let prefixes = [range.eq.as_deref(), range.prefix.as_deref(), between];
+    prefixes
+        .into_iter()
+        .flatten()
+        .max_by_key(|prefix| prefix.len())
+}
+
 impl Operation for WaitOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
@@ -440,6 +473,26 @@ impl Operation for WaitOp {
     }
 
     fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
+        Tags {
+            is_waiter: true,
+            ..Tags::cancellable(self.origin)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn each_sort_key_of_a_range_has_its_common_prefix(mut keys in prop::array::uniform3("[ab]{0,4}")) {
+            keys.sort();
+            let [from, inside, to] = keys;
+            let range = Range { from: Some(from.into()), to: Some(to.into()), ..Range::default() };
+            prop_assert!(inside.as_bytes().starts_with(common_prefix(&range).unwrap()));
+        }
     }
 }

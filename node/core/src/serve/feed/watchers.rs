@@ -9,12 +9,11 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::feed::WAIT_MS_MAX;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     message::{
         Class, Message, RpcId,
-        feed::{Interest, WatchRequest},
+        feed::{Interest, NamePrefix, WatchRequest},
     },
     replica::{OpHandle, RecordChange},
     runtime::{
@@ -36,7 +35,7 @@ struct WatcherKey {
     bucket: BucketId,
     /// The last token minus the first, rounded up to all ones in binary. So clients can make only 65 widths.
     width: u64,
-    item: Option<u64>,
+    item: Option<NamePrefix>,
     first: u64,
     last: u64,
     node: NodeId,
@@ -68,11 +67,6 @@ impl WatcherKey {
             operation: OpHandle(0),
         }
     }
-}
-
-/// Returns a record's value of [`Interest::item`]. A collision only causes a needless read.
-pub(super) fn item_hash(key: &RecordKey) -> u64 {
-    xxh3_64(&key.key)
 }
 
 /// True if a message to an operation is no reply, but the notification that follows one.
@@ -169,7 +163,9 @@ impl Watchers {
     /// Returns the watchers of a record. It also visits ranges that end less than their width before it.
     fn watching_record(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
         let ranges = self.range_widths(record.bucket).flat_map(move |width| {
-            [None, Some(item_hash(record))].map(|item| {
+            let lengths = self.prefix_lengths(record.bucket, width);
+            let prefixes = lengths.map(|length| Some(NamePrefix::of(&record.key, length)));
+            iter::once(None).chain(prefixes).map(move |item| {
                 let start = WatcherKey {
                     item,
                     first: record.token.saturating_sub(width),
@@ -200,6 +196,19 @@ impl Watchers {
         iter::successors(at_least(0), move |width| at_least(width.checked_add(1)?))
     }
 
+    /// Returns the distinct lengths of the prefixes that watchers of this width name.
+    fn prefix_lengths(&self, bucket: BucketId, width: u64) -> impl Iterator<Item = u8> {
+        let at_least = move |length| {
+            let start = WatcherKey {
+                item: Some(NamePrefix { length, hash: 0 }),
+                ..WatcherKey::lowest(bucket, width)
+            };
+            let (key, _) = self.all.range(start..).next()?;
+            (key.bucket == bucket && key.width == width).then_some(key.item?.length)
+        };
+        iter::successors(at_least(0), move |length| at_least(length.checked_add(1)?))
+    }
+
     /// Forgets the watchers that were not renewed.
     pub(crate) fn expire(&mut self, now: Instant) {
         while let Some(&(until, key)) = self.by_expiry.first()
@@ -221,7 +230,7 @@ mod tests {
         RecordKey::new(token, BUCKET, name.to_string().into())
     }
 
-    fn key(operation: u64, first: u64, last: u64, item: Option<u64>) -> WatcherKey {
+    fn key(operation: u64, first: u64, last: u64, item: Option<NamePrefix>) -> WatcherKey {
         let interest = Interest {
             bucket: BUCKET,
             first,
@@ -247,7 +256,14 @@ mod tests {
 
     #[test]
     fn a_write_visits_only_its_own_watchers_among_thousands() {
-        let item = |number| key(number, 50, 50, Some(item_hash(&record(50, number))));
+        let item = |number| {
+            key(
+                number,
+                50,
+                50,
+                Some(NamePrefix::of(&record(50, number).key, NamePrefix::WHOLE)),
+            )
+        };
         let collection = |number| key(number, number, number, None);
         let part = |number| key(number, 10 * number, 10 * number + 9, None);
         let feed = key(0, 0, u64::MAX, None);
@@ -267,6 +283,32 @@ mod tests {
         assert_eq!(visited(50), [collection(50), item(7), part(5), feed]);
         assert_eq!(visited(59), [collection(59), part(5), feed]);
         assert_eq!(visited(u64::MAX), [feed]);
+    }
+
+    #[test]
+    fn a_write_wakes_only_the_pages_whose_prefix_its_name_has() {
+        let page = |number: u64| {
+            let name = number.to_string();
+            key(
+                number,
+                50,
+                50,
+                Some(NamePrefix::of(
+                    name.as_bytes(),
+                    name.len().try_into().unwrap(),
+                )),
+            )
+        };
+        let mut watchers = Watchers::default();
+        for number in 0..2_000 {
+            watchers.insert(Instant::START, page(number), RpcId(0));
+        }
+        assert_eq!(watchers.prefix_lengths(BUCKET, 0).count(), 4);
+        assert!(
+            watchers
+                .watching_record(&record(50, 123))
+                .eq([1, 12, 123].map(page))
+        );
     }
 
     #[test]

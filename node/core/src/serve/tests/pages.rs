@@ -158,6 +158,14 @@ fn a_replica_answers_before_it_has_read_all_large_values() {
 }
 
 #[test]
+fn a_page_of_items_has_rows_for_tombstones() {
+    let (mut fixture, [_, items, _]) = quorum_reads();
+    let deleted = put(None, &mut minter(9), 1, &[], None);
+    fixture.plant("any", record(&fixture.record_key("any"), deleted));
+    assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
+}
+
+#[test]
 fn a_repeated_question_starts_no_second_scan() {
     let mut fixture = Fixture::new(3);
     let read = listing(&fixture);

@@ -191,6 +191,24 @@ fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
 }
 
 #[test]
+fn a_suspect_record_is_marked_and_sent_with_its_values() {
+    let (fixture, _) = suspect();
+    let key = fixture.record_key("cart");
+    let held = crate::replica::Held::decode(&key, &fixture.raw("cart").unwrap());
+    let omissions = crate::replica::Omissions {
+        full_max: Some(0),
+        known: None,
+    };
+    let answer =
+        fixture
+            .node
+            .shared
+            .replica
+            .build_read_reply(RpcId(1), &key, &held, omissions, false);
+    assert!(matches!(answer, Message::Fetched { reply, .. } if reply.suspect && !reply.digest));
+}
+
+#[test]
 fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
     let (mut fixture, held) = suspect();
     let get = fixture.get("cart", 1);

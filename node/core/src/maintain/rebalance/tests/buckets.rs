@@ -23,6 +23,11 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
     fixture.adopt(&created);
     let drop = fixture.ask(BucketChange::Drop.of("carts").within(0));
     assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
+    let next_epoch = quorate_ring::RingEpoch::new(created.epoch.get() + 1);
+    catalogue = crate::maintain::rebalance::floors::catalogue_for_epoch(
+        &fixture.node.shared.cx(),
+        next_epoch,
+    );
     catalogue.drop_bucket("carts").unwrap();
     let mut newest = created.defining(catalogue.to_bytes().into(), "dropped".to_owned());
     for _ in 0..later {

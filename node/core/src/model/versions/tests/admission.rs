@@ -124,3 +124,16 @@ fn only_live_versions_count_as_siblings() {
     assert_eq!(refused, Err(Refusal::TooManySiblings(1)));
     check(Some(&three), &intent(5, None, false, 1)).unwrap();
 }
+
+#[test]
+fn siblings_that_differ_are_not_renewed() {
+    let milk = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let renewal = Intent {
+        apply: siblings::renewal::renew,
+        ..intent(3, None, false, 100)
+    };
+    for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Refusal::ValuesDiffer))] {
+        let both = put(Some(&milk), &mut minter(3), 2, &[], Some(other));
+        assert_eq!(check(Some(&both), &renewal), outcome);
+    }
+}

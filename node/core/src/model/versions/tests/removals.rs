@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::sample::{self, NOW_MS, coordinated, minter, put};
-use crate::model::versions::{Coordinated, Minter, VersionSet, coordinate};
+use crate::model::versions::{Coordinated, Minter, VersionSet, VersionWrite, coordinate};
 
 /// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
 fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
@@ -87,6 +87,34 @@ fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
         held = add(&held, &mut minter, id, Some(NOW_MS + end_ms));
         assert_eq!(ends(&held), [Some(NOW_MS + shown_ms)]);
     }
+}
+
+#[test]
+fn adds_never_replace_a_value() {
+    let mut minter = minter(1);
+    let value = put(None, &mut minter, 1, &[], Some("kept"));
+    let held = (2..20).fold(value, |held, id| {
+        add(&held, &mut minter, id, Some(NOW_MS + 5))
+    });
+    assert_eq!(ends(&held), [None, Some(NOW_MS + 5)]);
+}
+
+#[test]
+fn another_write_under_a_known_id_is_no_retry() {
+    let mut minter = minter(1);
+    let write = |request_hash| VersionWrite {
+        request_hash,
+        ..sample::write(1, Some("open"))
+    };
+    let held = coordinated(None, &mut minter, write(7));
+    assert!(matches!(
+        coordinate(Some(&held), &mut minter, write(7)),
+        Coordinated::AlreadyApplied
+    ));
+    assert!(matches!(
+        coordinate(Some(&held), &mut minter, write(8)),
+        Coordinated::OpIdReused
+    ));
 }
 
 #[test]

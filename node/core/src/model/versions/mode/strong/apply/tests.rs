@@ -277,3 +277,20 @@ fn operations_of_one_proposal_see_each_other() {
     assert_eq!(answers, [sum(1, 1), sum(2, 2), sum(1, 1)]);
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
+
+#[test]
+fn a_renewed_value_outlives_its_first_expiry() {
+    let mut key = Key::default();
+    for (id, update, ms) in [(1, set("open"), 5), (2, Update::Renew, 50)] {
+        let expires_at_ms = Some(NOW_MS + ms);
+        key.run(
+            &StrongCommand {
+                expires_at_ms,
+                ..command(id, update)
+            },
+            NOW_MS,
+        );
+    }
+    assert_eq!(key.value(NOW_MS + 10), Some(&b"open"[..]));
+    assert_eq!(key.value(NOW_MS + 51), None);
+}
