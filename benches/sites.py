@@ -5,18 +5,15 @@ Takes `quorate` from $QUORATE or PATH, and `quorate-bench` from beside it. Runs 
 of its own, where it can count bytes. Needs `unshare`, `ip` and `nft`, and root or user namespaces."""
 
 import argparse
-import contextlib
 import json
 import os
-import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 
-QUORATE = os.path.abspath(shutil.which(os.environ.get("QUORATE", "quorate")) or sys.exit("no quorate found"))
-BENCH = os.path.join(os.path.dirname(QUORATE), "quorate-bench")
+from local import BENCH, QUORATE, cluster, converge, run
+
 ROUND_TRIP_MS = 80
 TWO_SITES = f"--sites eu=3,us=3 --delay {ROUND_TRIP_MS // 2}ms"
 VALUE_BYTES = 10_000
@@ -27,28 +24,6 @@ COUNTER = """table ip sites {
         udp sport 7400-7402 udp dport 7403-7405 counter
     }
 }"""
-
-
-def run(program, line, text=None):
-    done = subprocess.run([program, *line.split()], input=text, capture_output=True, text=True)
-    if done.returncode != 0:
-        sys.exit(f"{program} {line} has failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-@contextlib.contextmanager
-def cluster(options):
-    try:
-        run(QUORATE, f"dev {options} --detach")
-        converge()
-        yield
-    finally:
-        subprocess.run([QUORATE, "dev", "stop"], capture_output=True)
-        shutil.rmtree("quorate-dev", ignore_errors=True)
-
-
-def converge():
-    run(QUORATE, "cluster wait-converged --timeout 10m")
 
 
 def puts(options):

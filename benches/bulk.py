@@ -1,0 +1,278 @@
+#!/usr/bin/env python3
+"""Measures how fast three nodes load, back up, restore, rebuild and move data, beside Valkey.
+
+With --gigabytes, it takes large nodes through load, overwrites, expiry, a rebuild and a join instead,
+and checks every value. README.md explains the figures.
+
+Takes `quorate` from $QUORATE or PATH, `quorate-bench` from beside it, and Valkey's programs from PATH.
+Uses the ports of `quorate dev`, and a new directory in $TMPDIR."""
+
+import argparse
+import base64
+import contextlib
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from local import BENCH, QUORATE, cluster, converge, run
+
+VALKEY_PORTS = (7500, 7501, 7502)
+VALUE_BYTES = 10_000
+
+
+def until(is_done):
+    while not is_done():
+        time.sleep(0.2)
+
+
+def seconds(label, work, *arguments):
+    began = time.monotonic()
+    work(*arguments)
+    took = time.monotonic() - began
+    print(f"{label}: {took:.1f} s", file=sys.stderr)
+    return took
+
+
+def node_file(node, name):
+    return Path(f"quorate-dev/node{node}/{name}")
+
+
+def token():
+    return Path("quorate-dev/http.token").read_text().strip()
+
+
+def metric(node, name):
+    url = f"http://127.0.0.1:{8399 + node}/metrics"
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token()}"})
+    with urllib.request.urlopen(request) as answer:
+        return float(re.search(rf"^{name} (.*)", answer.read().decode(), re.MULTILINE)[1])
+
+
+def peak_mib(pid):
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10
+
+
+def load(options):
+    line = f"run --profile quorate-dev/client.toml --key-dist uniform --json - {options}"
+    return json.loads(run(BENCH, line))
+
+
+def lose_disk():
+    run(QUORATE, "dev node kill n3")
+    shutil.rmtree(node_file(3, "data"))
+    run(QUORATE, "dev node start n3")
+    time.sleep(1)  # Only its peers can tell the node that it has lost data.
+
+
+def rebuild():
+    lose_disk()
+    until(lambda: not metric(3, "quorate_rebuilding"))
+
+
+def join():
+    run(QUORATE, "ring stage join n4")
+    run(QUORATE, "ring commit " + json.loads(run(QUORATE, "-o json ring plan"))["digest"])
+    run(QUORATE, "ring wait --timeout 24h")
+
+
+def write_documents(count):
+    """Writes documents of about 200 bytes: as JSON lines, and as commands for Valkey."""
+    rng = random.Random(0)
+    streets = [rng.randbytes(5).hex() for _ in range(4096)]
+    with open("input.jsonl", "w") as lines, open("input.resp", "w") as commands:
+        for number in range(count):
+            key = f"order-{number}"
+            route = " ".join(rng.choices(streets, k=13))
+            value = f'{{"id":"{key}","cents":{number % 99991},"paid":true,"route":"{route}"}}'
+            lines.write(value + "\n")
+            commands.write(f"*3\r\n$3\r\nSET\r\n${len(key)}\r\n{key}\r\n${len(value)}\r\n{value}\r\n")
+
+
+def mset_keys_per_second(options):
+    line = f"{options} -t mset -n 5000 -r 1000000 -d 100 --csv"
+    return 10 * float(run("valkey-benchmark", line).splitlines()[-1].split('"')[3])
+
+
+def measure_quorate():
+    with cluster(""):
+        puts = load("--workload put --duration 5s")["ops_per_second"]
+        half_load = f"--workload put --duration 5s --rate {puts / 2:.0f}"
+        calm = load(half_load)["latency_us"]["put"]["p99"]
+        took = {"load": seconds("load", run, QUORATE, "import default input.jsonl --key id")}
+        converge()
+        took["back up"] = seconds("back up", run, QUORATE, "backup saved --bucket default")
+        took["rebuild a node"] = seconds("rebuild", rebuild)
+        lose_disk()
+        busy = load(half_load)["latency_us"]["put"]["p99"]
+        until(lambda: not metric(3, "quorate_rebuilding"))
+        run(QUORATE, "dev add")
+        took["add a node"] = seconds("join", join)
+    with cluster(""):
+        run(QUORATE, "bucket create redis --mode strong")
+        mset = mset_keys_per_second(f"-p 6400 -a {token()}")
+        took["restore"] = seconds("restore", run, QUORATE, "restore saved")
+    return took, puts, mset, busy / calm
+
+
+def valkey(line):
+    return run("valkey-cli", f"-p {VALKEY_PORTS[0]} {line}")
+
+
+def wait_for_replicas():
+    """Returns when both replicas have all earlier writes on their disks."""
+    run("valkey-cli", f"-p {VALKEY_PORTS[0]}", "SET barrier 1\nWAITAOF 1 2 0\n")
+
+
+def measure_valkey():
+    with contextlib.ExitStack() as running:
+
+        def start(port):
+            line = f"valkey-server --bind 127.0.0.1 --port {port} --dir {tempfile.mkdtemp(dir='.')}"
+            line += " --appendonly yes --appendfsync always --repl-diskless-sync-delay 0"
+            if port != VALKEY_PORTS[0]:
+                line += f" --replicaof 127.0.0.1 {VALKEY_PORTS[0]}"
+            server = subprocess.Popen([*line.split(), "--save", ""], stdout=subprocess.DEVNULL)
+            running.callback(server.wait)
+            running.callback(server.kill)
+            ping = f"valkey-cli -p {port} ping".split()
+            until(lambda: subprocess.run(ping, capture_output=True).returncode == 0)
+            return server
+
+        def pipe():
+            with open("input.resp") as commands:
+                line = f"valkey-cli -p {VALKEY_PORTS[0]} --pipe"
+                subprocess.run(line.split(), stdin=commands, check=True, capture_output=True)
+            wait_for_replicas()
+
+        def replace_replica():
+            last.kill()
+            last.wait()
+            start(VALKEY_PORTS[-1])
+            wait_for_replicas()
+
+        *_, last = map(start, VALKEY_PORTS)
+        wait_for_replicas()
+        return {
+            "load": seconds("Valkey, load", pipe),
+            "back up": seconds("Valkey, back up", valkey, "--rdb saved.rdb"),
+            "rebuild a node": seconds("Valkey, rebuild", replace_replica),
+        }
+
+
+def compare(count):
+    write_documents(count)
+    theirs = measure_valkey()
+    ours, puts, mset, slowdown = measure_quorate()
+    print("| | Quorate | keys/s | ÷ single puts | Valkey |\n|---|--:|--:|--:|--:|")
+    for job, took in ours.items():
+        rate = count / took * (0.75 if job == "add a node" else 1)  # the share of a fourth node
+        peer = f"{theirs[job]:.1f} s" if job in theirs else ""
+        print(f"| {job} | {took:.1f} s | {rate:,.0f} | {rate / puts:.1f} | {peer} |")
+    print(f"| `MSET` of ten strong keys | | {mset:,.0f} | {mset / puts:.1f} | |")
+    print(f"\n{count:,} documents, {os.path.getsize('input.jsonl') >> 20} MiB. Single puts: {puts:,.0f}/s.")
+    print(f"At half that rate, their p99 is {slowdown:.1f} times as high during a rebuild.")
+
+
+class Trial:
+    """A large bucket whose values do not compress, and can be computed again for the check."""
+
+    def __init__(self, gigabytes):
+        self.count = int(gigabytes * 1e9) // VALUE_BYTES
+        self.noise = base64.b32encode(random.Random(0).randbytes(10 << 20))
+        self.nodes = []
+
+    def value(self, number, version):
+        start = (number * 1_000_003 + version * 500_009) % (len(self.noise) - VALUE_BYTES)
+        return self.noise[start : start + VALUE_BYTES]
+
+    def enlarge(self, node):
+        run(QUORATE, f"dev node stop n{node}")
+        settings = node_file(node, "node.toml")
+        settings.write_text(re.sub("(?m)^memory = .*", 'memory = "1GiB"', settings.read_text()))
+        run(QUORATE, f"dev node start n{node}")
+        self.nodes.append(node)
+
+    def write(self, bucket, every, version):
+        line = [QUORATE, "import", bucket, "-"]
+        with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
+            for number in range(0, self.count, every):
+                value = self.value(number, version)
+                loader.stdin.write(b'{"key":"%d","siblings":[{"value":"%s"}]}\n' % (number, value))
+            print(f"the import has used {peak_mib(loader.pid)} MiB", file=sys.stderr)
+        if loader.returncode != 0:
+            sys.exit("the import has failed")
+
+    def expire(self):
+        """Adds a tenth with a ttl, and waits until most of its space is free again."""
+        before = metric(1, "quorate_storage_bytes")
+        run(QUORATE, "bucket create brief --ttl 20s")
+        self.write("brief", 10, 0)
+        until(lambda: metric(1, "quorate_storage_bytes") < before + self.count * VALUE_BYTES / 40)
+
+    def check(self):
+        missing = set(range(self.count))
+        with subprocess.Popen([QUORATE, "export", "default"], stdout=subprocess.PIPE) as reader:
+            for record in map(json.loads, reader.stdout):
+                number = int(record["key"])
+                values = [sibling["value"].encode() for sibling in record["siblings"]]
+                if values == [self.value(number, number % 10 == 0)]:
+                    missing.remove(number)
+        if missing:
+            sys.exit(f"{len(missing):,} keys are missing or wrong, such as {min(missing)}")
+
+    def phase(self, label, work, *arguments):
+        """Runs `work` beside a light load that is verified, and prints a row of the table."""
+        runs = []
+        with ThreadPoolExecutor() as threads:
+            job = threads.submit(seconds, label, work, *arguments)
+            while not runs or not job.done():
+                runs.append(load("--workload a --records 1000 --rate 100 --duration 10s --verify"))
+        memory = max(peak_mib(node_file(node, "node.pid").read_text().strip()) for node in self.nodes)
+        disks = ", ".join(f"{metric(node, 'quorate_storage_bytes') / 1e9:.1f}" for node in self.nodes)
+        failed = sum(sum(one["errors"].values()) for one in runs)
+        p99 = max(one["latency_us"]["put"]["p99"] for one in runs) / 1000
+        print(f"| {label} | {job.result():.0f} s | {memory} MiB | {disks} | {p99:.0f} ms | {failed} |")
+
+    def run(self):
+        print("| | time | peak memory | GB on the nodes | worst p99 of puts | failed requests |")
+        print("|---|--:|--:|--:|--:|--:|")
+        with cluster(""):
+            for node in (1, 2, 3):
+                self.enlarge(node)
+            self.phase("load", self.write, "default", 1, 0)
+            self.phase("overwrite a tenth", self.write, "default", 10, 1)
+            self.phase("add a tenth that expires, until its space is back", self.expire)
+            self.phase("rebuild a node", rebuild)
+            run(QUORATE, "dev add")
+            self.enlarge(4)
+            self.phase("add a node", join)
+            self.phase("export, and check every value", self.check)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    size = parser.add_mutually_exclusive_group()
+    size.add_argument("--keys", type=int, default=2_000_000, help="the documents of the comparison")
+    size.add_argument("--gigabytes", type=float, help="the data of each node; needs five times that on disk")
+    options = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
+    os.environ.pop("QUORATE_PROFILE", None)
+    with tempfile.TemporaryDirectory(prefix="quorate-bulk-") as directory:
+        os.chdir(directory)
+        if options.gigabytes:
+            Trial(options.gigabytes).run()
+        else:
+            compare(options.keys)
+
+
+if __name__ == "__main__":
+    main()
