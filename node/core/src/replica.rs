@@ -29,6 +29,7 @@ mod job;
 mod location;
 mod ownership;
 mod queue;
+mod slice;
 mod strong;
 #[cfg(test)]
 mod tests;
@@ -54,7 +55,8 @@ use self::{
     fallback_shards::FallbackShards,
     held::encode_record,
     hints::HintIndex,
-    job::{ActiveKey, NextWrite, StoreWork, Waits, next_ticket},
+    job::{ActiveKey, NextWrite, StoreWork, Waits},
+    slice::{Load, Slice},
 };
 use crate::{
     model::{
@@ -82,6 +84,9 @@ pub(crate) use self::{
     location::Location,
     vote::{PaxosDone, Proposal, Voted},
 };
+
+#[expect(clippy::disallowed_types, reason = "it is never iterated")]
+type ByTicket<T> = std::collections::HashMap<Ticket, T, FxBuildHasher>;
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
@@ -117,9 +122,11 @@ pub(crate) struct Replica {
     counter_shards_max: usize,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writing: BTreeMap<u32, usize>,
-    /// The store commands in progress, by command id: their purpose, record, and size in bytes.
-    #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-    tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
+    /// The store's writes in progress.
+    tickets: ByTicket<StoreWork>,
+    /// The store's reads in progress.
+    loads: ByTicket<Load>,
+    slice: Slice,
     /// The last write that the store has completed or refused.
     last_ended: Ticket,
     store_bytes: usize,
@@ -160,6 +167,8 @@ impl Replica {
             fallback_shards: FallbackShards::new(limits.hints_max),
             writing: BTreeMap::new(),
             tickets: <_>::default(),
+            loads: <_>::default(),
+            slice: Slice::default(),
             last_ended: Ticket(0),
             store_bytes: 0,
             queued_bytes: 0,
@@ -199,10 +208,6 @@ impl Replica {
     /// True if this node's data counts towards read quorums.
     pub(crate) const fn counts_for_reads(&self) -> bool {
         self.counts
-    }
-
-    pub(crate) fn poll_command(&mut self) -> Option<Command> {
-        self.commands.pop_front()
     }
 
     pub(crate) fn poll_done(&mut self) -> Option<(Caller, Location, Done)> {
@@ -318,17 +323,6 @@ impl Replica {
         }
     }
 
-    fn load_key(&mut self, tickets: &mut u64, location: Location, background: bool) {
-        let ticket = next_ticket(tickets);
-        self.commands.push_back(Command::Read {
-            ticket,
-            table: location.table(),
-            key: location.store_key(),
-            background,
-        });
-        self.tickets.insert(ticket, (StoreWork::Key, location, 0));
-    }
-
     /// Refuses a job because a limit is reached.
     pub(crate) fn refuse_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
         self.refuse_job(caller, location, Refusal::Limit(limit));
@@ -355,17 +349,13 @@ impl Replica {
         self.entries = entries;
     }
 
-    /// Handles a read that the store has completed. Returns false if the replica did not issue the store
-    /// command `ticket`.
-    pub(crate) fn handle_read(
+    /// Runs the jobs that have waited for the store to read their key.
+    fn on_key_loaded(
         &mut self,
         tickets: &mut u64,
-        ticket: Ticket,
+        location: Location,
         value: Result<Option<Bytes>, Unreadable>,
-    ) -> bool {
-        let Some((_, location, _)) = self.tickets.remove(&ticket) else {
-            return false;
-        };
+    ) {
         let mut held = match &value {
             Ok(None) => Held::Absent,
             Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
@@ -407,7 +397,6 @@ impl Replica {
             entry.durable = held;
             self.run_jobs(tickets, location, entry, None);
         }
-        true
     }
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
@@ -423,6 +412,7 @@ impl Replica {
         );
         if let Held::Present(stored) = &entry.durable
             && !stored.record.suspect
+            && !entry.skips_cache
         {
             self.cache.insert(&location, stored);
         } else {
@@ -443,6 +433,7 @@ impl Replica {
         let mut callers = SmallVec::new();
         let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
+            entry.skips_cache |= matches!(caller, Caller::Item(..));
             if location.is_hint()
                 && let Some(limit) = self.hints.refusing_limit(&job)
             {

@@ -477,7 +477,7 @@ impl Host {
         self.drive_node(|inner, now| {
             for completion in completions {
                 match completion {
-                    Completion::Read { .. } => inner.reading -= 1,
+                    Completion::Read { .. } | Completion::ReadMany { .. } => inner.reading -= 1,
                     Completion::Scanned { .. } => {
                         inner.reading -= 1;
                         inner.node.handle_gaps(inner.store.reader().gaps());

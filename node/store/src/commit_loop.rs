@@ -111,8 +111,8 @@ mod tests {
     fn what_waits_is_cut_into_groups_and_made_durable_at_the_end() {
         let durability = Durability::Interval { ms: 3_600_000 };
         let mut worker = Worker::new(MemoryEngine::new(), durability);
-        let (sender, receiver) = sync_channel(600);
-        for ticket in 0..600 {
+        let (sender, receiver) = sync_channel(9_000);
+        for ticket in 0..9_000 {
             sender.send(vec![put(ticket)]).unwrap();
         }
         drop(sender);
@@ -120,10 +120,10 @@ mod tests {
         run(&mut worker, &receiver, |group| groups.push(group)).unwrap();
         assert_eq!(
             groups.iter().map(Vec::len).collect::<Vec<_>>(),
-            [256, 256, 88]
+            [4_096, 4_096, 808]
         );
         let tickets = groups.iter().flatten().map(|done| done.ticket().0);
-        assert!(tickets.eq(0..600));
+        assert!(tickets.eq(0..9_000));
         assert_eq!(worker.engine().unsynced(), 0);
     }
 
@@ -131,8 +131,8 @@ mod tests {
     fn after_a_failure_every_command_still_gets_its_completion() {
         let mut worker = Worker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
-        let (sender, receiver) = sync_channel(600);
-        for ticket in 0..600 {
+        let (sender, receiver) = sync_channel(9_000);
+        for ticket in 0..9_000 {
             sender.send(vec![put(ticket)]).unwrap();
         }
         drop(sender);
@@ -144,6 +144,6 @@ mod tests {
                 .count();
         });
         assert!(outcome.is_err());
-        assert_eq!(failed, 600);
+        assert_eq!(failed, 9_000);
     }
 }

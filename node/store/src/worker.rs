@@ -17,7 +17,7 @@ use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, Ticket, W
 use crate::engine::{Bounds, CommitError, Engine, Persist};
 
 /// The maximum number of commands in one group commit.
-pub const GROUP_COMMANDS_MAX: usize = 256;
+pub const GROUP_COMMANDS_MAX: usize = 4_096;
 
 /// A group commit takes no further command once it has this many bytes. A larger group would only delay
 /// the commands at its front.
@@ -51,6 +51,7 @@ enum Uncompleted {
     /// A write command, with the index range of its changes in the group's batch.
     Written(Ticket, Range<usize>),
     Read(Ticket, Table, Bytes),
+    ReadMany(Ticket, Vec<(Table, Bytes)>),
     Scan(Ticket, Table, Bounds),
 }
 
@@ -109,6 +110,7 @@ impl<E: Engine> Worker<E> {
                 Command::Read {
                     ticket, table, key, ..
                 } => Uncompleted::Read(ticket, table, key),
+                Command::ReadMany { ticket, keys, .. } => Uncompleted::ReadMany(ticket, keys),
                 Command::Scan {
                     ticket,
                     table,
@@ -197,6 +199,7 @@ impl<E: Engine> Worker<E> {
         if let Err(CommitError::Failed(reason)) = outcome {
             let (Uncompleted::Written(ticket, _)
             | Uncompleted::Read(ticket, ..)
+            | Uncompleted::ReadMany(ticket, _)
             | Uncompleted::Scan(ticket, ..)) = pending;
             return Completion::Failed {
                 ticket,
@@ -213,6 +216,9 @@ impl<E: Engine> Worker<E> {
                 ticket,
                 value: self.engine.get(table, &key),
             },
+            Uncompleted::ReadMany(ticket, keys) => {
+                Completion::read_many(ticket, &keys, |table, key| self.engine.get(table, key))
+            }
             Uncompleted::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
                 Ok(page) => Completion::Scanned {
                     ticket,

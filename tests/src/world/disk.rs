@@ -414,7 +414,7 @@ fn deleted(command: &Command) -> impl Iterator<Item = &Bytes> {
 fn deleted_in(command: &Command, wanted: Table) -> impl Iterator<Item = &Bytes> {
     let writes = match command {
         Command::Write { writes, .. } => &writes[..],
-        Command::Read { .. } | Command::Scan { .. } => &[],
+        Command::Read { .. } | Command::ReadMany { .. } | Command::Scan { .. } => &[],
     };
     writes.iter().filter_map(move |write| match write {
         Write::Delete { table, key } if *table == wanted => Some(key),
@@ -438,6 +438,6 @@ fn quarantining(command: &Command) -> bool {
 fn writes(command: Command) -> Vec<Write> {
     match command {
         Command::Write { writes, .. } => writes,
-        Command::Read { .. } | Command::Scan { .. } => Vec::new(),
+        Command::Read { .. } | Command::ReadMany { .. } | Command::Scan { .. } => Vec::new(),
     }
 }

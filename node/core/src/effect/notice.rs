@@ -26,6 +26,8 @@ pub(crate) enum ReadOutcome {
 pub(crate) enum Notice {
     /// The local replica has finished a job.
     Local(Done),
+    /// The local replica has finished the job to which the operation gave this number.
+    Item(u32, Done),
     /// A read that the operation needs has ended.
     Read(ReadOutcome),
     /// A replica could not apply a delta that the operation has sent.

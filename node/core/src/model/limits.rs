@@ -110,6 +110,13 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Returns how many jobs make a *slice*: those that a caller submits to the replica at once. More would
+    /// hold the node's lock for too long, or crowd out other callers.
+    #[must_use]
+    pub fn slice_keys(&self) -> usize {
+        (self.replica_keys_max / 8).clamp(1, 256)
+    }
+
     /// Returns the limit on the total bytes of a key's live versions, in a bucket with this
     /// `siblings_max`. Above 100 siblings the limit grows in proportion. So an operator can raise
     /// `siblings_max` to restore a key that concurrent writes have pushed beyond the limits.

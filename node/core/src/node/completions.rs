@@ -35,8 +35,13 @@ impl Parts {
                 } else {
                     shared
                         .replica
-                        .handle_read(shared.out.ticket_counter(), ticket, value);
+                        .handle_read(shared.out.ticket_counter(), ticket, [value]);
                 }
+            }
+            Completion::ReadMany { ticket, values } => {
+                shared
+                    .replica
+                    .handle_read(shared.out.ticket_counter(), ticket, values);
             }
             Completion::Written { ticket, durable } => match shared.out.take_continuation(ticket) {
                 Some(then) => self.run_continuation(shared, ticket, then),

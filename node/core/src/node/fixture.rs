@@ -476,6 +476,14 @@ impl Fixture {
                 }
                 done
             }
+            Command::ReadMany { ticket, keys, .. } => {
+                let done =
+                    Completion::read_many(ticket, &keys, |table, key| Ok(self.read(table, key)));
+                if let Some(held) = self.held.as_mut().filter(|_| self.holds_reads) {
+                    return held.push_back(done);
+                }
+                done
+            }
             Command::Write { ticket, writes } => {
                 let done = if self.is_disk_full {
                     Completion::Full { ticket }

@@ -140,6 +140,7 @@ impl Parts {
                 cx.out.delay_ack(handle, done);
             }
             Caller::Op(handle) => cx.out.notify(handle, Notice::Local(done)),
+            Caller::Item(handle, number) => cx.out.notify(handle, Notice::Item(number, done)),
             Caller::Peer(node, id) => peers::send_write_verdict(cx, node, id, record_key, done),
             Caller::Proposer(node, id) => {
                 strong::serve::on_vote_stored(cx, node, id, record_key, done);

@@ -13,7 +13,6 @@ use super::{
     damage::Damages,
     hints::HintIndex,
     job::{StoreWork, next_ticket},
-    location::Location,
 };
 use crate::{
     model::{
@@ -21,7 +20,7 @@ use crate::{
         versions::{EPOCH_LEASE, Minter},
     },
     storage::{
-        Command, RecordKey,
+        Command,
         identity::{Identity, state::Lifecycle},
     },
 };
@@ -124,9 +123,8 @@ impl Replica {
             ticket,
             writes: vec![identity.to_write()],
         });
-        let nowhere = Location::own(RecordKey::first(0));
-        self.tickets
-            .insert(ticket, (StoreWork::Lease { uuid, end }, nowhere, 0));
+        self.slice.close_batch();
+        self.tickets.insert(ticket, StoreWork::Lease { uuid, end });
     }
 
     pub(super) fn on_epoch_lease_stored(&mut self, uuid: NodeUuid, end: u64) {

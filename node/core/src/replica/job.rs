@@ -51,8 +51,10 @@ pub(crate) struct RecordWrite<'a> {
     pub(crate) new: &'a Held,
     /// The state after the key's last completed write.
     pub(crate) durable: &'a Held,
-    /// False if another record of the same Merkle leaf is being written too.
+    /// False if a record of the same Merkle leaf that is not in this batch is being written too.
     pub(crate) is_alone_in_leaf: bool,
+    /// False if the next write of this batch is in the same Merkle leaf.
+    pub(crate) is_last_in_leaf: bool,
     /// The key's earlier writes that have not completed.
     pub(super) pending: &'a [WriteInFlight],
 }
@@ -77,6 +79,8 @@ pub(crate) struct RecordChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
     Op(OpHandle),
+    /// One of many jobs of an operation in the background, with its number there. Its record is not cached.
+    Item(OpHandle, u32),
     Peer(NodeId, RpcId),
     /// A peer's read, and what the answer may leave out.
     Reader(NodeId, RpcId, Omissions),
@@ -111,7 +115,7 @@ pub(crate) struct Omissions {
 impl Caller {
     /// Returns the caller's handle, if it is an operation of this node.
     pub(super) const fn operation(self) -> Option<OpHandle> {
-        if let Self::Op(handle) = self {
+        if let Self::Op(handle) | Self::Item(handle, _) = self {
             Some(handle)
         } else {
             None
@@ -129,9 +133,12 @@ impl Caller {
             | Self::Lagging(..)
             | Self::Inquiry(_)
             | Self::Proposer(..) => false,
-            Self::Tree(_) | Self::Holder(..) | Self::Receipt(..) | Self::Gc(_) | Self::Nobody => {
-                true
-            }
+            Self::Item(..)
+            | Self::Tree(_)
+            | Self::Holder(..)
+            | Self::Receipt(..)
+            | Self::Gc(_)
+            | Self::Nobody => true,
         }
     }
 
@@ -143,6 +150,7 @@ impl Caller {
                 Some((node, id))
             }
             Self::Op(_)
+            | Self::Item(..)
             | Self::Reader(..)
             | Self::Lagging(..)
             | Self::Tree(_)
@@ -309,6 +317,8 @@ pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) from_cache: bool,
+    /// True if bulk work has touched the key. Its records would push those of clients out of the cache.
+    pub(crate) skips_cache: bool,
     /// The jobs that have not started, by the operation that may withdraw them.
     pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
     /// Total bytes of the values from other nodes in the queue.
@@ -328,6 +338,7 @@ impl ActiveKey {
         Self {
             loading: false,
             from_cache: true,
+            skips_cache: false,
             queue: IndexedQueue::new(),
             queued_bytes: 0,
             latest: held.clone(),
@@ -342,6 +353,7 @@ impl ActiveKey {
         Self {
             loading: true,
             from_cache: false,
+            skips_cache: false,
             queued_bytes: 0,
             queue: IndexedQueue::new(),
             latest: Held::Absent,
@@ -395,11 +407,18 @@ impl ActiveKey {
     }
 }
 
-/// What a store command is for: a key's record, or reserving more actor epochs on disk.
-#[derive(Debug, PartialEq, Eq, Clone, Copy)]
+/// What a write of the store is for: records, or reserving more actor epochs on disk.
+#[derive(Debug)]
 pub(crate) enum StoreWork {
-    Key,
-    Lease { uuid: NodeUuid, end: u64 },
+    Records {
+        /// Each record with the bytes that it counts as. They are sorted once the command has left.
+        records: SmallVec<[(Location, usize); 1]>,
+        derived_bytes: usize,
+    },
+    Lease {
+        uuid: NodeUuid,
+        end: u64,
+    },
 }
 
 /// What consecutive jobs on one key need from the single store write that saves their changes.

@@ -80,7 +80,7 @@ fn a_write_that_overtakes_another_stops_the_node() {
         if let Command::Read { ticket, .. } = command {
             shared
                 .replica
-                .handle_read(shared.out.ticket_counter(), ticket, Ok(None));
+                .handle_read(shared.out.ticket_counter(), ticket, [Ok(None)]);
         } else {
             writes.push(command.ticket());
         }

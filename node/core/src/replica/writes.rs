@@ -6,16 +6,16 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use quorate_wire::Limit;
+use smallvec::SmallVec;
 
 use super::{
     Replica,
     held::Held,
-    job::{
-        ActiveKey, Callers, Done, RecordChange, RecordWrite, StoreWork, WriteInFlight, next_ticket,
-    },
+    job::{ActiveKey, Callers, Done, RecordChange, RecordWrite, StoreWork, WriteInFlight},
     location::Location,
+    slice::WriteKind,
 };
-use crate::storage::{Command, Ticket, Write, pieces, trie::leaf_of};
+use crate::storage::{RecordKey, Ticket, Write, pieces, trie::leaf_of};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
@@ -53,6 +53,11 @@ impl Replica {
             self.occupancy.insert(&location.key);
             *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
         }
+        let kind = match (new, &with) {
+            (Some(_), _) => WriteKind::Put,
+            (None, None) => WriteKind::Removal,
+            (None, Some(_)) => WriteKind::Move,
+        };
         writes.extend(with);
         // The whole record stays in memory until the write completes, however little of it is written. So
         // does the durable one that it replaces.
@@ -60,13 +65,10 @@ impl Replica {
         let replaced = entry.durable.bytes().filter(|_| is_first);
         let written: usize = writes.iter().map(Write::bytes).sum();
         let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
-        let ticket = next_ticket(tickets);
         self.written += 1;
         self.store_bytes += size;
         self.hints.add_bytes_in_flight(location, size);
-        self.commands.push_back(Command::Write { ticket, writes });
-        self.tickets
-            .insert(ticket, (StoreWork::Key, location.clone(), size));
+        let ticket = self.add_to_batch(tickets, entry, (location.clone(), size), kind, writes);
         entry.writes.push(WriteInFlight {
             ticket,
             state: entry.latest.clone(),
@@ -76,53 +78,77 @@ impl Replica {
 
     /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
     pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
-        let locations = self.tickets.get(&ticket).into_iter();
-        locations.filter_map(move |(_, location, _)| {
-            let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
-            let at = entry
-                .writes
-                .iter()
-                .rposition(|write| write.ticket == ticket)?;
-            let writes_in_leaf = self.writing.get(&leaf_of(location.key.token));
-            Some(RecordWrite {
-                key: &location.key,
-                new: &entry.writes[at].state,
-                durable: &entry.durable,
-                is_alone_in_leaf: writes_in_leaf == Some(&entry.writes.len()),
-                pending: &entry.writes[..at],
+        let records = match self.tickets.get(&ticket) {
+            Some(StoreWork::Records { records, .. }) => &records[..],
+            Some(StoreWork::Lease { .. }) | None => &[],
+        };
+        records
+            .chunk_by(|(left, _), (right, _)| leaf_of(left.key.token) == leaf_of(right.key.token))
+            .flat_map(move |of_leaf| self.writes_in_leaf(ticket, of_leaf))
+    }
+
+    /// Returns the writes of those records of a batch that are in one Merkle leaf.
+    fn writes_in_leaf<'a>(
+        &'a self,
+        ticket: Ticket,
+        records: &'a [(Location, usize)],
+    ) -> impl Iterator<Item = RecordWrite<'a>> {
+        let own: SmallVec<[(&RecordKey, &ActiveKey); 4]> = records
+            .iter()
+            .filter(|(location, _)| !location.is_hint())
+            .map(|(location, _)| (&location.key, &*self.entries[location]))
+            .collect();
+        let in_flight: usize = own.iter().map(|(_, entry)| entry.writes.len()).sum();
+        let leaf = leaf_of(records[0].0.key.token);
+        let is_alone_in_leaf = self.writing.get(&leaf) == Some(&in_flight);
+        let count = own.len();
+        own.into_iter()
+            .enumerate()
+            .map(move |(number, (key, entry))| {
+                let at = entry.writes.partition_point(|write| write.ticket < ticket);
+                RecordWrite {
+                    key,
+                    new: &entry.writes[at].state,
+                    durable: &entry.durable,
+                    is_alone_in_leaf,
+                    is_last_in_leaf: number + 1 == count,
+                    pending: &entry.writes[..at],
+                }
             })
-        })
     }
 
     /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
     pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
-        if let Some((_, _, size)) = self.tickets.get_mut(&ticket) {
-            *size += bytes;
+        if let Some(StoreWork::Records { derived_bytes, .. }) = self.tickets.get_mut(&ticket) {
+            *derived_bytes += bytes;
             self.store_bytes += bytes;
         }
     }
 
     /// Handles a write of the replica that the store has completed.
     pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
-        match self.release_write_ticket(ticket) {
-            (StoreWork::Lease { uuid, end }, _) => self.on_epoch_lease_stored(uuid, end),
-            (StoreWork::Key, location) => {
-                let (mut entry, write) = self.take_oldest_write(&location, ticket);
-                let new = write.state;
-                self.hints.on_written(&location, &new);
-                let old = std::mem::replace(&mut entry.durable, new.clone());
-                self.changes.push_back(RecordChange {
-                    location: location.clone(),
-                    old,
-                    new,
-                });
-                for (caller, voted) in write.callers {
-                    let done = voted.map_or(Done::Stored { durable }, Done::voted);
-                    self.done.push_back((caller, location.clone(), done));
-                }
-                self.resume_queued_jobs(tickets, location, entry);
+        let records = match self.release_write_ticket(ticket) {
+            StoreWork::Lease { uuid, end } => return self.on_epoch_lease_stored(uuid, end),
+            StoreWork::Records { records, .. } => records,
+        };
+        self.begin_slice();
+        for (location, _) in records {
+            let (mut entry, write) = self.take_oldest_write(&location, ticket);
+            let new = write.state;
+            self.hints.on_written(&location, &new);
+            let old = std::mem::replace(&mut entry.durable, new.clone());
+            self.changes.push_back(RecordChange {
+                location: location.clone(),
+                old,
+                new,
+            });
+            for (caller, voted) in write.callers {
+                let done = voted.map_or(Done::Stored { durable }, Done::voted);
+                self.done.push_back((caller, location.clone(), done));
             }
+            self.resume_queued_jobs(tickets, location, entry);
         }
+        self.end_slice(tickets);
     }
 
     /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
@@ -131,42 +157,52 @@ impl Replica {
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn on_disk_full(&mut self, tickets: &mut u64, ticket: Ticket) {
         self.retire_actors();
-        match self.release_write_ticket(ticket) {
-            (StoreWork::Lease { .. }, _) => self.extending = false,
-            (StoreWork::Key, location) => {
-                let (mut entry, refused) = self.take_oldest_write(&location, ticket);
-                if entry.writes.is_empty() {
-                    entry.latest = entry.durable.clone();
-                }
-                for (caller, _) in refused.callers {
-                    self.refuse_at_limit(caller, location.clone(), Limit::DiskFull);
-                }
-                self.resume_queued_jobs(tickets, location, entry);
+        let StoreWork::Records { records, .. } = self.release_write_ticket(ticket) else {
+            self.extending = false;
+            return;
+        };
+        for (location, _) in records {
+            let (mut entry, refused) = self.take_oldest_write(&location, ticket);
+            if entry.writes.is_empty() {
+                entry.latest = entry.durable.clone();
             }
+            for (caller, _) in refused.callers {
+                self.refuse_at_limit(caller, location.clone(), Limit::DiskFull);
+            }
+            self.resume_queued_jobs(tickets, location, entry);
         }
     }
 
     /// Stops counting a write that the store has completed or refused, and returns what it was for.
-    fn release_write_ticket(&mut self, ticket: Ticket) -> (StoreWork, Location) {
+    fn release_write_ticket(&mut self, ticket: Ticket) -> StoreWork {
         // The head of a feed's log and the build of an index rely on the order across keys.
         assert!(self.last_ended < ticket, "writes complete in order");
         self.last_ended = ticket;
-        let (work, location, bytes) = self
+        let work = self
             .tickets
             .remove(&ticket)
             .expect("only issued writes complete");
-        self.store_bytes -= bytes;
-        self.hints.release_bytes_in_flight(&location, bytes);
-        if work == StoreWork::Key
-            && !location.is_hint()
-            && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
+        let StoreWork::Records {
+            records,
+            derived_bytes,
+        } = &work
+        else {
+            return work;
+        };
+        self.store_bytes -= derived_bytes;
+        for (location, bytes) in records {
+            self.store_bytes -= bytes;
+            self.hints.release_bytes_in_flight(location, *bytes);
+            if !location.is_hint()
+                && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
+            {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
             }
         }
-        (work, location)
+        work
     }
 
     /// Takes a key out of the active ones, and its oldest write out of the key.

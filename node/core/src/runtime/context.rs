@@ -250,6 +250,15 @@ impl Cx<'_> {
         self.starting.push((handle, Box::new(operation)));
     }
 
+    /// Runs `submit`, whose jobs share their read of the store and their write. Each job keeps its own checks
+    /// and its own result. Submit at most [`Limits::slice_keys`] jobs.
+    pub(crate) fn together<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
+        self.replica.begin_slice();
+        let result = submit(self);
+        self.replica.end_slice(self.out.ticket_counter());
+        result
+    }
+
     pub(crate) fn submit(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
         self.submit_for(Caller::Op(op), location, job);
     }

@@ -18,6 +18,9 @@ pub const DATA_LOSS_KEY: &[u8] = b"\0amnesia";
 /// Maximum length of a key in bytes. The limits of the engines are higher.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
 
+/// A read of several keys ends with the value that brings it to this many bytes.
+const READ_MANY_BYTES: usize = 1 << 20;
+
 /// The id of a store command. The store returns it in the command's completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
@@ -141,6 +144,15 @@ pub enum Command {
         /// True if no client waits for this read.
         background: bool,
     },
+    /// Reads several keys, as [`Completion::read_many`] does.
+    ReadMany {
+        /// The id of this read, which the store returns in the completion.
+        ticket: Ticket,
+        /// The keys to read, each with its table.
+        keys: Vec<(Table, Bytes)>,
+        /// True if no client waits for any of them.
+        background: bool,
+    },
     /// Applies all writes or none of them.
     Write {
         /// The id of this batch, which the store returns in the completion.
@@ -163,16 +175,17 @@ impl Command {
     /// Returns the command's id, which the store returns in the completion.
     pub fn ticket(&self) -> Ticket {
         match self {
-            Self::Read { ticket, .. } | Self::Write { ticket, .. } | Self::Scan { ticket, .. } => {
-                *ticket
-            }
+            Self::Read { ticket, .. }
+            | Self::ReadMany { ticket, .. }
+            | Self::Write { ticket, .. }
+            | Self::Scan { ticket, .. } => *ticket,
         }
     }
 
     /// True for the reads and scans that no client waits for. They must not crowd out other reads.
     pub const fn is_background(&self) -> bool {
         match self {
-            Self::Read { background, .. } => *background,
+            Self::Read { background, .. } | Self::ReadMany { background, .. } => *background,
             Self::Scan { bounds, .. } => !bounds.is_urgent,
             Self::Write { .. } => false,
         }
@@ -182,6 +195,7 @@ impl Command {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Read { key, .. } => key.len(),
+            Self::ReadMany { keys, .. } => keys.iter().map(|(_, key)| key.len()).sum(),
             Self::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
             Self::Scan { bounds, .. } => bounds.start.len() + bounds.end.len(),
         }
@@ -197,6 +211,13 @@ pub enum Completion {
         ticket: Ticket,
         /// The value; `None` if the key is absent.
         value: Result<Option<Bytes>, Unreadable>,
+    },
+    /// The result of a read of several keys.
+    ReadMany {
+        /// The id of the read command.
+        ticket: Ticket,
+        /// The values of the first keys, at least one. The other keys were not read.
+        values: Vec<Result<Option<Bytes>, Unreadable>>,
     },
     /// The batch was applied.
     Written {
@@ -232,10 +253,33 @@ pub enum Completion {
 }
 
 impl Completion {
+    /// Carries out a [`Command::ReadMany`] with `get`. Stops after about 1 MiB of values, because nobody
+    /// knows their sizes beforehand.
+    pub fn read_many(
+        ticket: Ticket,
+        keys: &[(Table, Bytes)],
+        mut get: impl FnMut(Table, &Bytes) -> Result<Option<Bytes>, Unreadable>,
+    ) -> Self {
+        let mut values = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
+        for (table, key) in keys {
+            let value = get(*table, key);
+            if let Ok(Some(value)) = &value {
+                bytes += value.len();
+            }
+            values.push(value);
+            if bytes >= READ_MANY_BYTES {
+                break;
+            }
+        }
+        Self::ReadMany { ticket, values }
+    }
+
     /// Returns the id of the command that has completed.
     pub fn ticket(&self) -> Ticket {
         match self {
             Self::Read { ticket, .. }
+            | Self::ReadMany { ticket, .. }
             | Self::Written { ticket, .. }
             | Self::Scanned { ticket, .. }
             | Self::Full { ticket }

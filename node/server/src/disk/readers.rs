@@ -18,6 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use quorate_core::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
 
@@ -224,7 +225,7 @@ impl Pool {
                 state.begun = begun;
                 drop(state);
                 let completion = (self.read)(command);
-                let took = begun.elapsed().min(BLOCKED);
+                let took = (begun.elapsed() / point_reads(&completion)).min(BLOCKED);
                 let (bytes, largest) = record_sizes(&completion);
                 let result = (completion, self.memory.charge(bytes));
                 if self.results.blocking_send(result).is_err() {
@@ -240,6 +241,15 @@ impl Pool {
     }
 }
 
+/// Returns how many reads a completion counts as, at least one. Many keys must not make the disk seem slow.
+fn point_reads(completion: &Completion) -> u32 {
+    if let Completion::ReadMany { values, .. } = completion {
+        u32::try_from(values.len()).unwrap_or(u32::MAX).max(1)
+    } else {
+        1
+    }
+}
+
 /// Returns the total size of the records that were read, and the size of the largest.
 fn record_sizes(completion: &Completion) -> (usize, usize) {
     if let Completion::Read {
@@ -248,6 +258,9 @@ fn record_sizes(completion: &Completion) -> (usize, usize) {
     } = completion
     {
         (value.len(), value.len())
+    } else if let Completion::ReadMany { values, .. } = completion {
+        let sizes = values.iter().flatten().flatten().map(Bytes::len);
+        (sizes.clone().sum(), sizes.max().unwrap_or(0))
     } else if let Completion::Scanned {
         items: Ok(items), ..
     } = completion
@@ -266,7 +279,6 @@ mod tests {
         atomic::{AtomicUsize, Ordering},
     };
 
-    use bytes::Bytes;
     use quorate_core::storage::{Table, Ticket};
 
     use super::*;

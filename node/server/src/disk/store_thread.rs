@@ -77,6 +77,9 @@ pub(crate) fn read(reader: &FjallReader, command: Command) -> Completion {
             ticket,
             value: reader.get(table, &key),
         },
+        Command::ReadMany { ticket, keys, .. } => {
+            Completion::read_many(ticket, &keys, |table, key| reader.get(table, key))
+        }
         Command::Scan {
             ticket,
             table,

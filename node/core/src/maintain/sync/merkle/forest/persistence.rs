@@ -1,7 +1,7 @@
 //! The hashes (sums) of the Merkle leaves as a derived table, so that a restart need not read the records.
 //!
 //! Every write of a record carries the new sum of its leaf in the same batch. If that sum is not
-//! certain, it carries *unknown*: another record of the leaf is being written, which may still be
+//! certain, it carries *unknown*: another batch writes a record of the leaf, and may still be
 //! refused, or the leaf itself is in doubt. Such leaves are saved soon after the writes have ended.
 //! If the process ends before that, the next one reads the records of these leaves again.
 //!
@@ -49,20 +49,32 @@ impl Derived for Forest {
         self.on_catalogue_changed(&cx.cluster.catalogue);
     }
 
-    /// Stores the new sum of the record's leaf, or marks the leaf as unknown.
+    /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
     fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let leaf = leaf_of(write.key.token);
         let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
-        if change.is_none() {
+        self.saved.staged.push(change);
+        if !write.is_last_in_leaf {
+            return;
+        }
+        let changes = std::mem::take(&mut self.saved.staged);
+        let is_certain = changes.iter().all(Option::is_some);
+        if !is_certain {
             self.saved.outdated.insert(leaf);
             if self.is_loading() {
                 self.unread.insert(leaf);
             }
         }
-        let sums = change.map(|(changed, change)| {
-            self.tries.iter().map(move |(&placement, trie)| {
-                let change = if placement == changed { change } else { 0 };
-                (placement, trie.leaf(leaf).wrapping_add(change))
+        let sums = is_certain.then(|| {
+            self.tries.iter().map(|(&placement, trie)| {
+                let of_trie = changes
+                    .iter()
+                    .flatten()
+                    .filter(|(changed, _)| *changed == placement);
+                let sum = of_trie.fold(trie.leaf(leaf), |sum, (_, change)| {
+                    sum.wrapping_add(*change)
+                });
+                (placement, sum)
             })
         });
         batch.push(trees::put_leaf(leaf, sums));
@@ -209,7 +221,7 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
         let leaf = leaf_of(write.key.token);
-        // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
+        // The leaf's new hash is certain only if this batch has all its records in flight. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)

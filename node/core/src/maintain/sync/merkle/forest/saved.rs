@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_ring::Placement;
+use smallvec::SmallVec;
 
 use crate::{maintain::sync::merkle::leaf_set::LeafSet, message::BucketId};
 
@@ -24,6 +25,8 @@ pub(super) struct Saved {
     pub(super) outdated: LeafSet,
     /// The batch of leaf hashes that is being written.
     pub(super) saving: Option<Saving>,
+    /// While a batch of records is staged: how each changes the sum of the current leaf, if that is certain.
+    pub(super) staged: SmallVec<[Option<(Placement, u64)>; 4]>,
 }
 
 /// A batch of leaf hashes that is being written.
@@ -41,6 +44,7 @@ impl Default for Saved {
             is_renewed: false,
             outdated: LeafSet::default(),
             saving: None,
+            staged: SmallVec::new(),
         }
     }
 }
