@@ -34,6 +34,7 @@ use crate::{
         BucketId, RecordKey,
         gap::Gap,
         identity::{Identity, state::Lifecycle},
+        trie::Depth,
     },
 };
 
@@ -218,6 +219,13 @@ impl Cluster {
         let before = std::mem::replace(&mut self.config, Arc::clone(config));
         self.update_remote_members();
         before
+    }
+
+    /// Returns the depth of the Merkle trees. It follows from the configuration, so nodes with the same epoch
+    /// agree on it. This visits all members.
+    pub(crate) fn tree_depth(&self) -> Depth {
+        let of = |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_deepens_at);
+        of(&self.ring).min(self.other.as_ref().map_or(Depth::MAX, of))
     }
 
     /// Handles gossip of another node.

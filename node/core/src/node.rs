@@ -71,6 +71,7 @@ impl Node {
         let mut shared = Shared::new(&options, now)?;
         let unfinished = options.stored_ring.quarantine_reason();
         let mut parts = Parts::new(options, &shared.cluster);
+        shared.replica.set_tree_depth(shared.cluster.tree_depth());
         parts.derived().configure(&shared.cx());
         if let Some(why) = unfinished {
             parts.directory.resume_quarantine(&mut shared.cx(), why);

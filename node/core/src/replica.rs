@@ -70,6 +70,7 @@ use crate::{
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
         scan::Occupancy,
+        trie::Depth,
     },
 };
 
@@ -120,6 +121,8 @@ pub(crate) struct Replica {
     counter_listed: usize,
     /// See [`Limits::counter_shards_max`].
     counter_shards_max: usize,
+    /// The depth of the Merkle trees.
+    depth: Depth,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writing: BTreeMap<u32, usize>,
     /// The store's writes in progress.
@@ -165,6 +168,7 @@ impl Replica {
             counter_listed: limits.counter_listed,
             counter_shards_max: limits.counter_shards_max,
             fallback_shards: FallbackShards::new(limits.hints_max),
+            depth: Depth::MIN,
             writing: BTreeMap::new(),
             tickets: <_>::default(),
             loads: <_>::default(),
@@ -257,6 +261,29 @@ impl Replica {
     pub(crate) fn has_write_in_flight(&self, key: &RecordKey) -> bool {
         let entry = self.entries.get(&key.into());
         entry.is_some_and(|entry| !entry.writes.is_empty())
+    }
+
+    /// Numbers the Merkle leaves by this depth from now on.
+    pub(crate) fn set_tree_depth(&mut self, depth: Depth) {
+        if self.depth != depth {
+            let mut writing = BTreeMap::new();
+            for token in self.tokens_being_written() {
+                *writing.entry(depth.leaf_of(token)).or_default() += 1;
+            }
+            self.writing = writing;
+            self.depth = depth;
+        }
+    }
+
+    /// Returns the token of each write in progress, except those of hints. This visits all active keys.
+    pub(crate) fn tokens_being_written(&self) -> impl Iterator<Item = u64> {
+        let own = self
+            .entries
+            .iter()
+            .filter(|(location, _)| !location.is_hint());
+        own.flat_map(|(location, entry)| {
+            std::iter::repeat_n(location.key.token, entry.writes.len())
+        })
     }
 
     /// True if a record of this Merkle leaf is being written.

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::storage::trie::leaf_of;
+use quorate_core::storage::trie::Depth;
 use quorate_ring::Token;
 use quorate_wire::{
     Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, name,
@@ -41,7 +41,7 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
 fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
-    let leaf = |key: &Bytes| leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
+    let leaf = |key: &Bytes| Depth::MIN.leaf_of(Token::of(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
     for key in &*keys {
         *count.entry(leaf(key)).or_default() += 1;

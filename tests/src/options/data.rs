@@ -51,6 +51,10 @@ impl Options {
         limits.query_step_max = *rng.pick(&[1, 4, 16, limits.query_step_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
         limits.chunk_records = *rng.pick(&[2, 4, 16, limits.chunk_records]);
+        // Ring changes often cross the sizes 4 to 7.
+        let usual = limits.tree_deepens_at;
+        limits.tree_deepens_at =
+            *Rng::new(self.seed, 0xdee9).pick(&[usual, usual, [1, 1], [4, 6], [5, 7]]);
         limits.counter_listed = *rng.pick(&[1, 4, limits.counter_listed, limits.counter_listed]);
         self.data.feed_ms = *rng.pick(&[
             0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000,

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::trie::leaf_of;
+use quorate_core::storage::trie::Depth;
 use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
@@ -164,7 +164,7 @@ impl World {
             // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
             // cannot find further damage in it.
             let token = self.layout.record_keys[index_of(key)].token;
-            if !repairable || !struck.insert(leaf_of(token)) {
+            if !repairable || !struck.insert(Depth::MIN.leaf_of(token)) {
                 continue;
             }
             for node in nodes {

@@ -72,7 +72,7 @@ pub struct Branch {
 pub struct Differing {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
-    /// The children's hashes, in the order of [`Prefix::children`].
+    /// The children's hashes, in ascending order of their prefixes.
     pub sums: Vec<u64>,
 }
 

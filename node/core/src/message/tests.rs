@@ -136,7 +136,7 @@ fn hostile_lengths_are_refused() {
 
 #[test]
 fn prefixes_that_do_not_exist_are_refused() {
-    for (depth, bits) in [(21, 0), (8, 256), (255, 1)] {
+    for (depth, bits) in [(29, 0), (8, 256), (255, 1)] {
         let prefix = Prefix { depth, bits };
         let body = TreeMessage::Ask {
             epoch: RingEpoch::FIRST,

@@ -58,6 +58,9 @@ pub struct Limits {
     pub queries_max: usize,
     /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks.
     pub chunk_records: usize,
+    /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
+    /// replicas, the default gives each node between 2^16 and 2^20 leaves.
+    pub tree_deepens_at: [u32; 2],
     /// How many of its last increments a shard of a counter lists, to recognise their retries.
     pub counter_listed: usize,
     /// Shards of one node in one counter. That node then refuses increments that need another.
@@ -148,6 +151,7 @@ impl Default for Limits {
             query_step_max: 1_000,
             queries_max: 1_024,
             chunk_records: 512,
+            tree_deepens_at: [48, 768],
             counter_listed: 128,
             counter_shards_max: 256,
             waiters_max: 16_384,

@@ -23,6 +23,7 @@ impl Parts {
             .replica
             .occupancy
             .forget_buckets(|bucket| catalogue.is_dropped(bucket));
+        shared.replica.set_tree_depth(shared.cluster.tree_depth());
         self.derived().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_stamp_lease();

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_secret;
 use crate::{
     model::versions::{ContextKey, Stamp, VersionSet, codec},
     replica::Held,
-    storage::RecordKey,
+    storage::{RecordKey, trie::Depth},
 };
 
 const SECRET_BYTES: usize = 192;
@@ -118,10 +118,15 @@ impl Hasher {
         self.finish_with_node_id()
     }
 
-    /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory
-    /// and its boot counter.
-    pub(crate) fn hash_boot_identity(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
+    /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory,
+    /// its boot counter, and the depth of the trees.
+    pub(crate) fn hash_boot_identity(
+        &mut self,
+        (uuid, boot): (NodeUuid, u64),
+        depth: Depth,
+    ) -> u64 {
         self.begin_non_record(boot, &uuid.get().to_le_bytes());
+        self.scratch.put_u8(depth.bits());
         self.finish_with_node_id()
     }
 

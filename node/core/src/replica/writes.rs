@@ -15,7 +15,7 @@ use super::{
     location::Location,
     slice::WriteKind,
 };
-use crate::storage::{RecordKey, Ticket, Write, pieces, trie::leaf_of};
+use crate::storage::{RecordKey, Ticket, Write, pieces};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
@@ -51,7 +51,10 @@ impl Replica {
         }
         if !location.is_hint() {
             self.occupancy.insert(&location.key);
-            *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
+            *self
+                .writing
+                .entry(self.depth.leaf_of(location.key.token))
+                .or_default() += 1;
         }
         let kind = match (new, &with) {
             (Some(_), _) => WriteKind::Put,
@@ -83,7 +86,9 @@ impl Replica {
             Some(StoreWork::Lease { .. }) | None => &[],
         };
         records
-            .chunk_by(|(left, _), (right, _)| leaf_of(left.key.token) == leaf_of(right.key.token))
+            .chunk_by(|(left, _), (right, _)| {
+                self.depth.leaf_of(left.key.token) == self.depth.leaf_of(right.key.token)
+            })
             .flat_map(move |of_leaf| self.writes_in_leaf(ticket, of_leaf))
     }
 
@@ -99,7 +104,7 @@ impl Replica {
             .map(|(location, _)| (&location.key, &*self.entries[location]))
             .collect();
         let in_flight: usize = own.iter().map(|(_, entry)| entry.writes.len()).sum();
-        let leaf = leaf_of(records[0].0.key.token);
+        let leaf = self.depth.leaf_of(records[0].0.key.token);
         let is_alone_in_leaf = self.writing.get(&leaf) == Some(&in_flight);
         let count = own.len();
         own.into_iter()
@@ -194,7 +199,8 @@ impl Replica {
             self.store_bytes -= bytes;
             self.hints.release_bytes_in_flight(location, *bytes);
             if !location.is_hint()
-                && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
+                && let Entry::Occupied(mut count) =
+                    self.writing.entry(self.depth.leaf_of(location.key.token))
             {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {

@@ -1,6 +1,6 @@
 //! A hash trie over the token space: the sum of record hashes for each token prefix.
 //!
-//! A leaf covers all tokens that share the first [`LEAF_BITS`] bits. It holds the wrapping sum of
+//! A leaf covers all tokens that share the first [`Depth`] bits. It holds the wrapping sum of
 //! the hashes of its records, and each prefix has the sum of its leaves. Equal sums mean equal
 //! *sets* of records, in whatever order they were written, and a partition has the same sum for
 //! every number of partitions. The hashes are keyed, so that nobody can construct two sets with the
@@ -9,28 +9,118 @@
 //! The trie is sparse: a block of 256 leaves exists only if it has records. Not decided here: what
 //! is hashed, and how the trie is kept in step with the store (`sync::merkle`).
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_ring::Member;
 use serde::{Deserialize, Serialize};
 
-/// How many leading bits of a token select its Merkle leaf. With a million keys, a leaf has about one
-/// key. With a hundred million, it has about a hundred, whose clocks still fit into one message.
-pub const LEAF_BITS: u32 = 20;
-/// Number of leaves in a Merkle tree.
-pub const LEAVES: u32 = 1 << LEAF_BITS;
+use crate::model::key::RecordKey;
 
 const BLOCK_BITS: u32 = 8;
 const BLOCK_LEAVES: u32 = 1 << BLOCK_BITS;
-const BLOCKS: usize = 1 << (LEAF_BITS - BLOCK_BITS);
+/// The bits that one level of the tree adds to a prefix.
+const LEVEL_BITS: u8 = 4;
 
-/// Returns the number of the Merkle leaf that covers a token.
-#[must_use]
-pub const fn leaf_of(token: u64) -> u32 {
-    (token >> (64 - LEAF_BITS)) as u32
-}
+/// How many leading bits of a token select its Merkle leaf: 20, 24 or 28.
+///
+/// A repair reads whole leaves. The more nodes share the token space, the deeper the tree must be, so that
+/// a leaf stays a small part of one node's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Depth(u8);
 
-/// The first token of a leaf. None if `leaf` is `LEAVES` or more.
-#[must_use]
-pub fn first_token(leaf: u32) -> Option<u64> {
-    (leaf < LEAVES).then(|| u64::from(leaf) << (64 - LEAF_BITS))
+impl Depth {
+    /// The depth in a small cluster.
+    pub const MIN: Self = Self(20);
+    /// The depth in the largest clusters.
+    pub const MAX: Self = Self(28);
+
+    /// Returns the depth for a ring of these members: one more level for each number of nodes in
+    /// `deepens_at` that all sites have reached. Nodes count by their weight, relative to their site's
+    /// heaviest. So the node with the largest share decides, which must keep its leaves in memory.
+    #[must_use]
+    pub fn for_members(members: &[Member], deepens_at: [u32; 2]) -> Self {
+        let mut sites: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
+        for member in members {
+            let (total, heaviest) = sites.entry(&member.site).or_insert((0, 1));
+            *total += member.weight;
+            *heaviest = member.weight.max(*heaviest);
+        }
+        let nodes = sites.values().map(|(total, heaviest)| total / heaviest);
+        let nodes = nodes.min().unwrap_or(0);
+        let reached = deepens_at.into_iter().filter(|size| *size <= nodes);
+        reached.fold(Self::MIN, |depth, _| Self(depth.0 + LEVEL_BITS))
+    }
+
+    /// Returns the number of bits.
+    #[must_use]
+    pub const fn bits(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the number of leaves in the whole token space.
+    #[must_use]
+    pub const fn leaves(self) -> u32 {
+        1 << self.0
+    }
+
+    /// Returns the span of all leaves.
+    #[must_use]
+    pub const fn all(self) -> Span {
+        self.span(Prefix::ROOT)
+    }
+
+    /// Returns the number of the leaf that covers a token.
+    #[must_use]
+    pub const fn leaf_of(self, token: u64) -> u32 {
+        (token >> 32) as u32 >> (32 - self.0)
+    }
+
+    /// Returns the first token of a leaf; `None` past the last leaf.
+    #[must_use]
+    pub fn first_token(self, leaf: u32) -> Option<u64> {
+        (leaf < self.leaves()).then(|| u64::from(leaf) << (64 - self.0))
+    }
+
+    /// Returns the lowest store key in a leaf; an empty one past the last leaf.
+    #[must_use]
+    pub fn start_key(self, leaf: u32) -> Bytes {
+        self.first_token(leaf)
+            .map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
+    }
+
+    /// Returns the leaves below a prefix. There are none if the prefix is longer than a leaf's.
+    #[must_use]
+    pub const fn span(self, prefix: Prefix) -> Span {
+        match self.0.checked_sub(prefix.depth) {
+            Some(width) => Span {
+                first: prefix.bits << width,
+                end: (prefix.bits + 1) << width,
+            },
+            None => Span { first: 0, end: 0 },
+        }
+    }
+
+    /// True if the prefix is a single leaf.
+    #[must_use]
+    pub const fn is_leaf(self, prefix: Prefix) -> bool {
+        prefix.depth == self.0
+    }
+
+    /// Returns the children of a prefix: 256 for the root, none for a leaf, and 16 otherwise.
+    pub fn children(self, prefix: Prefix) -> impl ExactSizeIterator<Item = Prefix> + Clone {
+        let step = if prefix == Prefix::ROOT {
+            2 * LEVEL_BITS
+        } else {
+            LEVEL_BITS
+        };
+        let depth = prefix.depth + step;
+        let count = if depth <= self.0 { 1_u32 << step } else { 0 };
+        (0..count).map(move |child| Prefix {
+            depth,
+            bits: prefix.bits << step | child,
+        })
+    }
 }
 
 /// The leaves from `first` up to, but not including, `end`.
@@ -46,7 +136,7 @@ pub struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "(u8, u32)", try_from = "(u8, u32)")]
 pub struct Prefix {
-    /// Number of fixed bits, at most [`LEAF_BITS`].
+    /// Number of fixed bits, at most those of [`Depth::MAX`].
     pub depth: u8,
     /// Value of the fixed bits.
     pub bits: u32,
@@ -70,44 +160,14 @@ impl Prefix {
     /// The whole token space.
     pub const ROOT: Self = Self { depth: 0, bits: 0 };
 
-    /// A prefix of `depth` bits. None if `depth` is above `LEAF_BITS` or `bits` does not fit.
+    /// A prefix of `depth` bits. None if `depth` is above [`Depth::MAX`] or `bits` does not fit.
     #[must_use]
     pub const fn new(depth: u8, bits: u32) -> Option<Self> {
-        if depth as u32 <= LEAF_BITS && (bits as u64) < 1 << depth {
+        if depth <= Depth::MAX.0 && (bits as u64) < 1 << depth {
             Some(Self { depth, bits })
         } else {
             None
         }
-    }
-
-    /// Returns the range of Merkle leaves below this prefix.
-    #[must_use]
-    pub fn span(self) -> Span {
-        let width = LEAF_BITS - u32::from(self.depth);
-        Span {
-            first: self.bits << width,
-            end: (self.bits + 1) << width,
-        }
-    }
-
-    /// True if this prefix is a single leaf.
-    #[must_use]
-    pub const fn is_leaf(self) -> bool {
-        self.depth as u32 == LEAF_BITS
-    }
-
-    /// Returns the child prefixes in the Merkle tree: 256 for the root, none for a leaf, and 16 otherwise.
-    pub fn children(self) -> impl ExactSizeIterator<Item = Self> + Clone {
-        let step: u8 = match self.depth {
-            0 => 8,
-            _ if self.is_leaf() => 0,
-            _ => 4,
-        };
-        let count = if self.is_leaf() { 0 } else { 1_u32 << step };
-        (0..count).map(move |child| Self {
-            depth: self.depth + step,
-            bits: self.bits << step | child,
-        })
     }
 }
 
@@ -156,23 +216,16 @@ impl Block {
 }
 
 /// A sparse Merkle tree that holds the sum of record hashes for every token prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trie {
-    blocks: Vec<Option<Box<Block>>>,
+    /// The blocks by their first leaf.
+    blocks: BTreeMap<u32, Box<Block>>,
 }
 
-impl Default for Trie {
-    fn default() -> Self {
-        Self {
-            blocks: vec![None; BLOCKS],
-        }
-    }
-}
-
-fn position(leaf: u32) -> (usize, usize) {
-    let block = leaf >> BLOCK_BITS;
-    let within = leaf & (BLOCK_LEAVES - 1);
-    (block as usize, within as usize)
+/// Returns the first leaf of a leaf's block, and the leaf's index in the block.
+const fn position(leaf: u32) -> (u32, usize) {
+    let within = leaf % BLOCK_LEAVES;
+    (leaf - within, within as usize)
 }
 
 impl Trie {
@@ -184,14 +237,13 @@ impl Trie {
     /// Sets one leaf's sum of record hashes.
     pub fn set(&mut self, leaf: u32, sum: u64) {
         let (at, within) = position(leaf);
-        let slot = &mut self.blocks[at];
-        if slot.is_none() && sum == 0 {
-            return;
-        }
-        let block = slot.get_or_insert_with(|| Box::new(Block::EMPTY));
+        let block = self
+            .blocks
+            .entry(at)
+            .or_insert_with(|| Box::new(Block::EMPTY));
         block.set(within, sum);
         if block.is_empty() {
-            *slot = None;
+            self.blocks.remove(&at);
         }
     }
 
@@ -199,39 +251,35 @@ impl Trie {
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> u64 {
         let (at, within) = position(leaf);
-        self.blocks[at]
-            .as_ref()
-            .map_or(0, |block| block.leaves[within])
+        self.blocks.get(&at).map_or(0, |block| block.leaves[within])
     }
 
     /// Returns the sum of the record hashes in a range of leaves.
     #[must_use]
     pub fn sum(&self, span: Span) -> u64 {
-        let mut sum = 0_u64;
-        let mut leaf = span.first;
-        while leaf < span.end {
-            let (at, within) = position(leaf);
-            let end = span.end.min((leaf | (BLOCK_LEAVES - 1)) + 1);
-            let count = (end - leaf) as usize;
-            if let Some(block) = &self.blocks[at] {
-                let part = if count == BLOCK_LEAVES as usize {
-                    block.sum
-                } else {
-                    let leaves = block.leaves[within..within + count].iter();
-                    leaves.fold(0_u64, |sum, leaf| sum.wrapping_add(*leaf))
-                };
-                sum = sum.wrapping_add(part);
+        let parts = self.blocks_in(span).map(|(at, block)| {
+            let first = span.first.saturating_sub(*at) as usize;
+            let end = (span.end - at).min(BLOCK_LEAVES) as usize;
+            if end - first == block.leaves.len() {
+                return block.sum;
             }
-            leaf = end;
-        }
-        sum
+            block.leaves[first..end]
+                .iter()
+                .copied()
+                .fold(0, u64::wrapping_add)
+        });
+        parts.fold(0, u64::wrapping_add)
     }
 
-    /// Returns the sum of the record hashes in the leaves that lie both below `prefix` and in one of
+    fn blocks_in(&self, span: Span) -> impl Iterator<Item = (&u32, &Block)> {
+        let blocks = self.blocks.range(position(span.first).0..span.end);
+        blocks.map(|(at, block)| (at, &**block))
+    }
+
+    /// Returns the sum of the record hashes in the leaves that lie both in `all` and in one of
     /// `spans`. The spans must be in ascending order.
     #[must_use]
-    pub fn sum_within(&self, prefix: Prefix, spans: &[Span]) -> u64 {
-        let all = prefix.span();
+    pub fn sum_within(&self, all: Span, spans: &[Span]) -> u64 {
         let from = spans.partition_point(|span| span.end <= all.first);
         let below = spans[from..].iter().take_while(|span| span.first < all.end);
         below.fold(0_u64, |sum, span| {
@@ -245,12 +293,9 @@ impl Trie {
 
     /// Returns the leaves in `span` whose sum of record hashes is not zero, in ascending order.
     pub fn used(&self, span: Span) -> impl Iterator<Item = (u32, u64)> + '_ {
-        let end = span.end.saturating_sub(1) >> BLOCK_BITS;
-        let blocks = (span.first >> BLOCK_BITS)..=end;
-        let blocks = blocks.filter_map(|at| Some((at, self.blocks[at as usize].as_ref()?)));
-        let leaves = blocks.flat_map(|(at, block)| {
+        let leaves = self.blocks_in(span).flat_map(|(at, block)| {
             let used = block.nonzero_leaves();
-            used.map(move |(within, sum)| (at << BLOCK_BITS | within, sum))
+            used.map(move |(within, sum)| (at + within, sum))
         });
         leaves.filter(move |(leaf, _)| span.first <= *leaf && *leaf < span.end)
     }
@@ -258,25 +303,19 @@ impl Trie {
     /// Memory used, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let blocks = self.blocks.iter().flatten().count();
-        size_of::<Self>()
-            + self.blocks.len() * size_of::<Option<Box<Block>>>()
-            + blocks * size_of::<Block>()
+        self.blocks.len() * (size_of::<(u32, Box<Block>)>() + size_of::<Block>())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
+    use crate::model::limits::Limits;
 
-    const ALL: Span = Span {
-        first: 0,
-        end: LEAVES,
-    };
+    const DEPTH: Depth = Depth::MIN;
+    const ALL: Span = DEPTH.all();
 
     /// Generates a (token, record hash) pair. Tokens often fall into the same leaf or block of leaves.
     fn record() -> impl Strategy<Value = (u64, u64)> {
@@ -287,14 +326,14 @@ mod tests {
     fn naive(records: &BTreeMap<u64, u64>, span: Span) -> u64 {
         let inside = records
             .iter()
-            .filter(|(token, _)| (span.first..span.end).contains(&leaf_of(**token)));
+            .filter(|(token, _)| (span.first..span.end).contains(&DEPTH.leaf_of(**token)));
         inside.fold(0, |sum: u64, (_, hash)| sum.wrapping_add(*hash))
     }
 
     fn built(records: &BTreeMap<u64, u64>) -> Trie {
         let mut trie = Trie::default();
         for (token, hash) in records {
-            trie.add(leaf_of(*token), *hash);
+            trie.add(DEPTH.leaf_of(*token), *hash);
         }
         trie
     }
@@ -310,17 +349,17 @@ mod tests {
             for ((token, hash), removes) in writes {
                 let new = if removes { 0 } else { hash };
                 let old = if removes { records.remove(&token) } else { records.insert(token, new) };
-                trie.add(leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
+                trie.add(DEPTH.leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
             }
             prop_assert_eq!(&trie, &built(&records));
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
                 let prefix = Prefix::new(depth, bits).unwrap();
-                prop_assert_eq!(trie.sum(prefix.span()), naive(&records, prefix.span()));
-                let children = prefix.children().map(|child| trie.sum(child.span()));
-                if !prefix.is_leaf() && depth % 4 == 0 {
+                prop_assert_eq!(trie.sum(DEPTH.span(prefix)), naive(&records, DEPTH.span(prefix)));
+                let children = DEPTH.children(prefix).map(|child| trie.sum(DEPTH.span(child)));
+                if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
-                    prop_assert_eq!(sum, trie.sum(prefix.span()));
+                    prop_assert_eq!(sum, trie.sum(DEPTH.span(prefix)));
                 }
             }
         }
@@ -331,7 +370,7 @@ mod tests {
             second in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
         ) {
             let backwards = first.iter().rev().fold(Trie::default(), |mut trie, (token, hash)| {
-                trie.add(leaf_of(*token), *hash);
+                trie.add(DEPTH.leaf_of(*token), *hash);
                 trie
             });
             prop_assert_eq!(&backwards, &built(&first));
@@ -345,19 +384,53 @@ mod tests {
             bits in 3_u32..=16,
         ) {
             let trie = built(&records);
-            let width = LEAF_BITS - bits;
+            let width = u32::from(DEPTH.bits()) - bits;
             let spans: Vec<Span> = (0..1_u32 << bits)
                 .map(|p| Span { first: p << width, end: (p + 1) << width })
                 .collect();
-            prop_assert_eq!(trie.sum_within(Prefix::ROOT, &spans), trie.sum(ALL));
+            prop_assert_eq!(trie.sum_within(ALL, &spans), trie.sum(ALL));
             let half: Vec<Span> = spans.iter().step_by(2).copied().collect();
             let expected = half.iter().fold(0, |sum: u64, span| {
                 sum.wrapping_add(naive(&records, *span))
             });
-            prop_assert_eq!(trie.sum_within(Prefix::ROOT, &half), expected);
-            let parts = Prefix::ROOT.children().map(|child| trie.sum_within(child, &half));
+            prop_assert_eq!(trie.sum_within(ALL, &half), expected);
+            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.sum_within(DEPTH.span(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
+    }
+
+    fn members(site: &str, count: u32, weight: u32) -> Vec<Member> {
+        let member = Member::new("n", "127.0.0.1:1", "z", weight).unwrap();
+        vec![member.in_site(site).unwrap(); count as usize]
+    }
+
+    fn depth_of(members: &[Member]) -> Depth {
+        Depth::for_members(members, Limits::default().tree_deepens_at)
+    }
+
+    #[test]
+    fn a_node_has_many_leaves_and_not_too_many_in_a_cluster_of_any_size() {
+        for nodes in 3..=1_024 {
+            let owned = 3 * depth_of(&members("a", nodes, 2)).leaves() / nodes;
+            assert!((1 << 16..=1 << 20).contains(&owned), "{nodes}: {owned}");
+        }
+    }
+
+    #[test]
+    fn the_node_with_the_largest_share_decides_the_depth() {
+        for few in [members("b", 3, 1), members("a", 1, 100)] {
+            assert_eq!(depth_of(&[members("a", 800, 1), few].concat()), Depth::MIN);
+        }
+    }
+
+    #[test]
+    fn a_prefix_of_a_deeper_tree_has_no_leaves_and_no_children() {
+        let prefix = Prefix::new(24, 7).unwrap();
+        assert_eq!(
+            built(&[(0, 1)].into()).sum_within(DEPTH.span(prefix), &[ALL]),
+            0
+        );
+        assert_eq!(DEPTH.children(prefix).len(), 0);
     }
 
     #[test]
@@ -366,7 +439,7 @@ mod tests {
         for (thousand, tokens) in [(1, 0..1_000), (1_000, 1_000..1_000_000_u64)] {
             for n in tokens {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-                trie.add(leaf_of(token ^ (token >> 29)), n + 1);
+                trie.add(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
             }
             eprintln!("{thousand} thousand keys: {} KiB", trie.bytes() >> 10);
         }

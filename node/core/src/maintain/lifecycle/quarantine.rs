@@ -26,10 +26,7 @@ use crate::{
         notice::InternalEvent,
         outbox::{Continuation, Purpose},
     },
-    maintain::{
-        lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
-        sync::merkle::forest::leaf_start_key,
-    },
+    maintain::lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
     message::{Message, hint::HintMessage, range::RangeKind},
     model::key::successor,
     runtime::context::Cx,
@@ -41,7 +38,7 @@ use crate::{
         pieces,
         quarantine::{self, Quarantined},
         scan::token_of,
-        trie::leaf_of,
+        trie::Depth,
     },
 };
 
@@ -299,7 +296,7 @@ fn remaining_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<
         .last()
         .filter(|_| more)
         .map(|(key, _)| key);
-    let next_leaf = leaf_start_key(leaf_of(token_of(&start)) + 1);
+    let next_leaf = Depth::MIN.start_key(Depth::MIN.leaf_of(token_of(&start)) + 1);
     let back_from = match (last, &unread.back_from) {
         (Some(last), None) => return Some(Unread::from(table, successor(last))),
         (Some(last), Some(_)) => Some(last.clone()),

@@ -49,10 +49,7 @@ use crate::{
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
-    storage::{
-        RecordKey, ScanResult, Ticket,
-        trie::{LEAVES, first_token, leaf_of},
-    },
+    storage::{RecordKey, ScanResult, Ticket},
 };
 
 /// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
@@ -115,7 +112,12 @@ impl AntiEntropy {
     pub(crate) fn new(cluster: &Cluster) -> Self {
         let now = cluster.now.mono;
         Self {
-            forest: Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life()),
+            forest: Forest::new(
+                &cluster.context_key,
+                cluster.me,
+                cluster.gossip.life(),
+                cluster.tree_depth(),
+            ),
             layout: Layout::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -140,10 +142,12 @@ impl AntiEntropy {
     /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
     fn refresh_pairs(&mut self, cx: &mut Cx<'_>) {
         let placements = cx.cluster.catalogue.placements();
-        if !self
-            .layout
-            .refresh(&cx.cluster.ring, cx.cluster.me, placements)
-        {
+        if !self.layout.refresh(
+            &cx.cluster.ring,
+            self.forest.depth(),
+            cx.cluster.me,
+            placements,
+        ) {
             return;
         }
         let mut before = std::mem::take(&mut self.pairs);
@@ -268,7 +272,11 @@ impl AntiEntropy {
             forest: &mut self.forest,
             layout: &self.layout,
         };
-        let mut outcome = act(&mut session, cx, &mut trees);
+        let mut outcome = if session.depth == trees.forest.depth() {
+            act(&mut session, cx, &mut trees)
+        } else {
+            SessionStatus::Failed("the trees are built again with another depth")
+        };
         if outcome == SessionStatus::Going {
             outcome = session.advance(cx, &mut trees);
         }
@@ -446,7 +454,8 @@ impl AntiEntropy {
             return;
         };
         for leaf in doubtful.iter().take(BatchLimits::NEAR.leaves) {
-            self.forest.mark_for_rescan((*leaf).min(LEAVES - 1));
+            self.forest
+                .mark_for_rescan((*leaf).min(self.forest.depth().leaves() - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::OtherRing
@@ -494,7 +503,9 @@ impl AntiEntropy {
             }
         }
         if let Some(leaf) = progress.complete_below {
-            cx.replica.occupancy.mark_scanned_below(first_token(leaf));
+            cx.replica
+                .occupancy
+                .mark_scanned_below(self.forest.depth().first_token(leaf));
         }
         let sizes = items
             .iter()
@@ -552,7 +563,8 @@ impl AntiEntropy {
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
     pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
-        self.forest.mark_for_rescan(leaf_of(token));
+        self.forest
+            .mark_for_rescan(self.forest.depth().leaf_of(token));
     }
 
     /// Handles a peer's anti-entropy request or answer.
@@ -566,6 +578,14 @@ impl AntiEntropy {
         self.refresh_pairs(cx);
         match message {
             TreeMessage::Ask { .. } => self.answer_hash_request(cx, from, id, &message),
+            // In another epoch, the leaves may have other numbers.
+            TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
+                let body = TreeMessage::Sums {
+                    readiness: TreeReadiness::OtherRing,
+                    differing: Vec::new(),
+                };
+                answer::send(cx, from, id, body);
+            }
             TreeMessage::AskLeaves { .. }
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
@@ -750,7 +770,11 @@ impl AntiEntropy {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.answers.len(), ANSWERS_MAX),
-            ("tree_doubts", self.forest.rescan_count(), LEAVES as usize),
+            (
+                "tree_doubts",
+                self.forest.rescan_count(),
+                self.forest.depth().leaves() as usize,
+            ),
         ]
     }
 
@@ -797,7 +821,12 @@ impl AntiEntropy {
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let mut next = Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life());
+        let mut next = Forest::new(
+            &cluster.context_key,
+            cluster.me,
+            cluster.gossip.life(),
+            cluster.tree_depth(),
+        );
         next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {

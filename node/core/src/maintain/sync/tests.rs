@@ -22,7 +22,7 @@ use crate::{
     node::fixture::{Fixture, node},
     storage::{
         RecordKey,
-        trie::{Prefix, leaf_of},
+        trie::{Depth, Prefix},
     },
 };
 
@@ -36,9 +36,9 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
 /// Plays peer `n2` in a Merkle tree comparison; `n2` holds only the key `has`. Returns the first `Pull`
 /// or `Push` that the node sends.
 fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
-    let leaf = has.map(|entry| leaf_of(entry.record_key.token));
+    let leaf = has.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
     let sum = |prefix: Prefix| {
-        let span = prefix.span();
+        let span = Depth::MIN.span(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     for _ in 0..100 {
@@ -53,7 +53,7 @@ fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId,
                         .filter(|branch| sum(branch.prefix) != branch.sum)
                         .map(|branch| Differing {
                             prefix: branch.prefix,
-                            sums: branch.prefix.children().map(sum).collect(),
+                            sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
                         })
                         .collect(),
                 },

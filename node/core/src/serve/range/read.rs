@@ -16,7 +16,7 @@ use crate::{
         Bounds, RecordKey, ScanResult, Table, Unreadable,
         scan::token_of,
         scan::{BucketFilter, ScanOrder, StoreRange},
-        trie::{LEAVES, first_token, leaf_of},
+        trie::Depth,
     },
 };
 
@@ -158,8 +158,10 @@ impl PageRead {
             return Err(PageRefusal::Unreadable(unreadable.reason.clone()));
         };
         let unlisted = unlisted.insert(self.request.keys.clone());
-        let leaf = leaf_of(token_of(&self.left.start)).saturating_add(self.leap);
-        let Some(token) = first_token(leaf.min(LEAVES)) else {
+        let leaf = Depth::MIN
+            .leaf_of(token_of(&self.left.start))
+            .saturating_add(self.leap);
+        let Some(token) = Depth::MIN.first_token(leaf.min(Depth::MIN.leaves())) else {
             return Ok(None);
         };
         self.leap = self.leap.saturating_mul(2);

@@ -57,14 +57,15 @@ pub(super) fn differing_subtrees(
 ) -> TreeMessage {
     let domain = trees.layout.shared_leaves((from, placement));
     let trie = trees.forest.trie(placement);
-    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
+    let depth = trees.forest.depth();
+    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(depth.span(prefix), domain));
     let differing = branches
         .iter()
         .take(BatchLimits::FAR.branches)
         .filter(|branch| sum(branch.prefix) != branch.sum)
         .map(|branch| Differing {
             prefix: branch.prefix,
-            sums: branch.prefix.children().map(sum).collect(),
+            sums: depth.children(branch.prefix).map(sum).collect(),
         });
     TreeMessage::Sums {
         readiness: TreeReadiness::Ready,
@@ -97,7 +98,14 @@ impl PendingAnswer {
         leaves.truncate(BatchLimits::FAR.leaves);
         let ticket = cx.out.new_ticket();
         let width = batch_limits(cx.cluster, from).leaves_scanned;
-        let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted, width);
+        let (scan, command) = LeafScan::start(
+            ticket,
+            (trees.forest.depth(), placement),
+            leaves,
+            range,
+            wanted,
+            width,
+        );
         let Some(command) = command else {
             send(cx, from, rpc, leaf_scan_reply(scan));
             return None;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
-use crate::storage::trie::{LEAF_BITS, Span};
+use crate::storage::trie::{Depth, Span};
 use crate::{cluster::Cluster, message::sync::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
@@ -17,24 +17,30 @@ pub(super) type PairKey = (NodeId, Placement);
 /// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
-    made_of: Option<(RingEpoch, Vec<Placement>)>,
+    made_of: Option<(RingEpoch, Depth, Vec<Placement>)>,
     domains: BTreeMap<PairKey, Vec<Span>>,
 }
 
 impl Layout {
     /// Recomputes the shared ranges if the ring or the buckets have changed. Returns true if so.
-    pub(super) fn refresh(&mut self, ring: &Ring, me: NodeId, placements: Vec<Placement>) -> bool {
-        let made_of = Some((ring.epoch(), placements));
+    pub(super) fn refresh(
+        &mut self,
+        ring: &Ring,
+        depth: Depth,
+        me: NodeId,
+        placements: Vec<Placement>,
+    ) -> bool {
+        let made_of = Some((ring.epoch(), depth, placements));
         if self.made_of == made_of {
             return false;
         }
         self.domains.clear();
-        for placement in made_of.iter().flat_map(|(_, placements)| placements) {
+        for placement in made_of.iter().flat_map(|(.., placements)| placements) {
             for member in ring.members() {
                 if member.id == me {
                     continue;
                 }
-                let spans = shared_spans(ring, *placement, me, member.id);
+                let spans = shared_spans(ring, depth, *placement, me, member.id);
                 if !spans.is_empty() {
                     self.domains.insert((member.id, *placement), spans);
                 }
@@ -90,9 +96,15 @@ fn are_partners(
 }
 
 /// Returns the spans of Merkle leaves that two nodes compare, with adjacent spans joined.
-pub(super) fn shared_spans(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
+pub(super) fn shared_spans(
+    ring: &Ring,
+    depth: Depth,
+    placement: Placement,
+    a: NodeId,
+    b: NodeId,
+) -> Vec<Span> {
     let count = ring.partitions().count();
-    let width = LEAF_BITS - count.trailing_zeros();
+    let width = u32::from(depth.bits()) - count.trailing_zeros();
     let mut spans: Vec<Span> = Vec::new();
     for partition in 0..count {
         if !are_partners(ring, Partition(partition), placement, [a, b]) {
@@ -125,15 +137,18 @@ mod tests {
             let mut leaves = 0_u64;
             for (at, a) in ids.iter().enumerate() {
                 for b in &ids[at + 1..] {
-                    let spans = shared_spans(&ring, Placement::new(n), *a, *b);
-                    assert_eq!(spans, shared_spans(&ring, Placement::new(n), *b, *a));
+                    let spans = shared_spans(&ring, Depth::MAX, Placement::new(n), *a, *b);
+                    assert_eq!(
+                        spans,
+                        shared_spans(&ring, Depth::MAX, Placement::new(n), *b, *a)
+                    );
                     assert!(spans.windows(2).all(|pair| pair[0].end < pair[1].first));
                     let here = spans.iter().map(|span| u64::from(span.end - span.first));
                     leaves += here.sum::<u64>();
                 }
             }
             let pairs = u64::from(n) * u64::from(n - 1) / 2;
-            assert_eq!(leaves, pairs << LEAF_BITS);
+            assert_eq!(leaves, pairs << Depth::MAX.bits());
         }
     }
 }

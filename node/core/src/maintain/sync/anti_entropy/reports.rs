@@ -14,7 +14,6 @@ use crate::{
         sync::{PairReport, Roots, TreeMessage},
     },
     runtime::context::Cx,
-    storage::trie::Prefix,
 };
 
 impl AntiEntropy {
@@ -53,7 +52,7 @@ impl AntiEntropy {
             PairReport {
                 peer: *peer,
                 placement: *placement,
-                root: trie.map_or(0, |trie| trie.sum_within(Prefix::ROOT, domain)),
+                root: trie.map_or(0, |trie| trie.sum_within(self.forest.depth().all(), domain)),
                 leads: me < *peer,
                 repair_seq: pair.repair_seq,
                 agreed_ms_ago: pair.agreed.map(ago),

@@ -37,7 +37,7 @@ use crate::{
     runtime::{context::Cx, governor::Work},
     storage::{
         RecordKey, ScanResult, Ticket, format,
-        trie::{Prefix, Trie, leaf_of},
+        trie::{Depth, Prefix, Trie},
     },
 };
 
@@ -154,6 +154,8 @@ struct Batch {
 pub(super) struct Session {
     pub(super) peer: NodeId,
     pub(super) placement: Placement,
+    /// The depth by which the session numbers the leaves.
+    pub(super) depth: Depth,
     pub(super) repair_seq: u64,
     pub(super) begun: Instant,
     pub(super) tally: Tally,
@@ -201,6 +203,7 @@ impl Session {
         Self {
             peer: pair.0,
             placement: pair.1,
+            depth: cx.cluster.tree_depth(),
             repair_seq,
             begun: now,
             tally: Tally::default(),
@@ -304,7 +307,7 @@ impl Session {
         let domain = trees.layout.shared_leaves((self.peer, self.placement));
         let branches = self.work.drain(from..).map(|prefix| Branch {
             prefix,
-            sum: trie.map_or(0, |trie| trie.sum_within(prefix, domain)),
+            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.span(prefix), domain)),
         });
         let message = TreeMessage::Ask {
             epoch: cx.cluster.ring.epoch(),
@@ -425,7 +428,14 @@ impl Session {
         };
         let ticket = cx.out.new_ticket();
         let width = self.batch_limits.leaves_scanned;
-        match LeafScan::start(ticket, placement, leaves, range, wanted, width) {
+        match LeafScan::start(
+            ticket,
+            (self.depth, placement),
+            leaves,
+            range,
+            wanted,
+            width,
+        ) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
                 cx.out.scan(Purpose::Trees, command);
@@ -470,7 +480,7 @@ impl Session {
             return SessionStatus::Failed("an answer of the wrong kind");
         };
         for (at, (until, sum)) in own.into_iter().enumerate() {
-            let leaf = until.as_ref().map(|end| leaf_of(end.token));
+            let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
             batch.walk.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
             if theirs.get(at) != Some(&sum) {
@@ -497,7 +507,7 @@ impl Session {
                 |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
             &list.entries[..list.entries.partition_point(counts)]
         });
-        let mut found = diff_key_lists(own, theirs);
+        let mut found = diff_key_lists(self.depth, own, theirs);
         batch.equal.retain(|leaf| !found.leaves.contains(leaf));
         if lists.iter().any(|list| list.blind) {
             // Damage has left one node's key list incomplete. That node may hold a newer state of an
@@ -672,15 +682,12 @@ impl Session {
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
         let domain = trees.layout.shared_leaves((self.peer, self.placement));
         for part in differing {
-            if part.prefix.is_leaf() {
-                continue;
-            }
-            for (child, sum) in part.prefix.children().zip(&part.sums) {
-                if trie.sum_within(child, domain) == *sum {
+            for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
+                if trie.sum_within(self.depth.span(child), domain) == *sum {
                     continue;
                 }
                 let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
-                if !child.is_leaf() {
+                if !self.depth.is_leaf(child) {
                     self.work.push(child);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;

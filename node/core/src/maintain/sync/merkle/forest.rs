@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
-use self::saved::Saved;
+use self::saved::{BATCH_LEAVES, Saved};
 use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
@@ -34,7 +34,7 @@ use crate::{
     replica::{Held, RecordChange, Replica, hash::Hasher},
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket,
-        trie::{LEAVES, Span, Trie, first_token, leaf_of},
+        trie::{Depth, Span, Trie},
     },
 };
 
@@ -61,6 +61,7 @@ enum Reason {
 
 #[derive(Debug)]
 struct Scan {
+    depth: Depth,
     ticket: Ticket,
     reason: Reason,
     /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
@@ -96,7 +97,7 @@ impl Scan {
     /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
     /// no longer be exact, or would take too much memory.
     fn track_write(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
-        if !(self.span.first..self.span.end).contains(&leaf_of(record_key.token)) {
+        if !(self.span.first..self.span.end).contains(&self.depth.leaf_of(record_key.token)) {
             return true;
         }
         match &mut self.passed {
@@ -118,7 +119,9 @@ impl Scan {
             (Some((last, _)), search) if more || search.is_some() => {
                 self.search = None;
                 let key = RecordKey::parse(last);
-                let end = key.as_ref().map_or(LEAVES, |key| leaf_of(key.token));
+                let end = key
+                    .as_ref()
+                    .map_or(self.depth.leaves(), |key| self.depth.leaf_of(key.token));
                 let Some(key) = key.filter(|_| end == self.span.first) else {
                     return Reach::Through { end, blind: None };
                 };
@@ -141,7 +144,7 @@ impl Scan {
                 ..search
             },
             (_, None) => Span {
-                first: RecordKey::parse(&self.start).map_or(0, |key| leaf_of(key.token)),
+                first: RecordKey::parse(&self.start).map_or(0, |key| self.depth.leaf_of(key.token)),
                 end: self.span.end,
             },
         };
@@ -155,7 +158,11 @@ impl Scan {
             end: middle(search),
             ..search
         };
-        Reach::Further(page_command(self.ticket, self.start.clone(), before))
+        Reach::Further(page_command(
+            self.ticket,
+            self.start.clone(),
+            self.depth.start_key(before.end),
+        ))
     }
 }
 
@@ -192,6 +199,7 @@ pub(crate) struct PageFindings {
 pub(crate) struct Forest {
     /// The uuid of this node's data directory, and its boot counter.
     life: (NodeUuid, u64),
+    depth: Depth,
     hasher: Hasher,
     tries: BTreeMap<Placement, Trie>,
     /// The placement (replica count) of each bucket whose records the tries include.
@@ -212,9 +220,15 @@ pub(crate) struct Forest {
 }
 
 impl Forest {
-    pub(crate) fn new(secret: &ContextKey, me: NodeId, life: (NodeUuid, u64)) -> Self {
+    pub(crate) fn new(
+        secret: &ContextKey,
+        me: NodeId,
+        life: (NodeUuid, u64),
+        depth: Depth,
+    ) -> Self {
         Self {
             life,
+            depth,
             hasher: Hasher::new(secret, me),
             tries: BTreeMap::new(),
             placements: BTreeMap::new(),
@@ -229,6 +243,10 @@ impl Forest {
         }
     }
 
+    pub(crate) const fn depth(&self) -> Depth {
+        self.depth
+    }
+
     pub(crate) fn trie(&self, placement: Placement) -> Option<&Trie> {
         self.tries.get(&placement)
     }
@@ -239,7 +257,7 @@ impl Forest {
 
     /// True once every leaf has been scanned.
     pub(crate) const fn is_built(&self) -> bool {
-        self.frontier == LEAVES
+        self.frontier == self.depth.leaves()
     }
 
     /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
@@ -290,7 +308,7 @@ impl Forest {
         } else {
             self.frontier
         });
-        u32::try_from(leaves * 1_000_000 / u64::from(LEAVES)).unwrap_or(1_000_000)
+        u32::try_from(leaves * 1_000_000 / u64::from(self.depth.leaves())).unwrap_or(1_000_000)
     }
 
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
@@ -356,7 +374,7 @@ impl Forest {
     fn on_record_changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
         let RecordChange { location, old, new } = change;
         let record_key = &location.key;
-        let leaf = leaf_of(record_key.token);
+        let leaf = self.depth.leaf_of(record_key.token);
         let is_readable = !matches!(old, Held::Unreadable);
         let old = self.hasher.hash_record(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
@@ -388,9 +406,16 @@ impl Forest {
         if let Some(scan) = &mut self.scan {
             scan.ticket = ticket;
             scan.is_paused = false;
-            return Some(page_command(ticket, scan.start.clone(), scan.span));
+            return Some(page_command(
+                ticket,
+                scan.start.clone(),
+                self.depth.start_key(scan.span.end),
+            ));
         }
-        let all = |first| Span { first, end: LEAVES };
+        let all = |first| Span {
+            first,
+            end: self.depth.leaves(),
+        };
         let unread = self
             .unread
             .first_at_or_after(0)
@@ -405,13 +430,14 @@ impl Forest {
                 let end = first + 1;
                 (reason, Span { first, end })
             }
-            None if !self.is_built() => (Reason::First, all(self.frontier)),
+            None if !self.is_built() => (Reason::First, self.limit_replaced(all(self.frontier))),
             None if audit => (Reason::Audit, all(self.cursor)),
             None => return None,
         };
-        let start = leaf_start_key(span.first);
-        let command = page_command(ticket, start.clone(), span);
+        let start = self.depth.start_key(span.first);
+        let command = page_command(ticket, start.clone(), self.depth.start_key(span.end));
         self.scan = Some(Scan {
+            depth: self.depth,
             ticket,
             reason,
             span,
@@ -423,6 +449,15 @@ impl Forest {
             is_paused: false,
         });
         Some(command)
+    }
+
+    /// Shortens a span so that one page replaces few sums. After a change of depth, a long run of leaves may
+    /// have sums and no records.
+    fn limit_replaced(&self, span: Span) -> Span {
+        let tries = self.tries.values();
+        let ends = tries.filter_map(|trie| trie.used(span).nth(BATCH_LEAVES));
+        let end = ends.map(|(leaf, _)| leaf).min().unwrap_or(span.end);
+        Span { end, ..span }
     }
 
     /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
@@ -441,8 +476,8 @@ impl Forest {
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
         };
-        progress.is_first =
-            matches!(open.reason, Reason::First | Reason::Audit) && open.start == leaf_start_key(0);
+        progress.is_first = matches!(open.reason, Reason::First | Reason::Audit)
+            && open.start == self.depth.start_key(0);
         if let Ok(items) = items {
             for (store_key, value) in items {
                 self.inspect_record(
@@ -484,10 +519,11 @@ impl Forest {
             Reason::Doubt => progress.corrected = corrected,
             Reason::Audit => {
                 progress.corrected = corrected;
-                self.cursor = end % LEAVES;
+                self.cursor = end % self.depth.leaves();
             }
         }
-        progress.round = end == LEAVES && matches!(reason, Reason::First | Reason::Audit);
+        progress.round =
+            end == self.depth.leaves() && matches!(reason, Reason::First | Reason::Audit);
         self.unread.remove_span(span);
         self.doubts.remove_span(span);
         progress
@@ -533,9 +569,14 @@ impl Forest {
     ) -> BTreeMap<RecordKey, u64> {
         let mut states = std::mem::take(&mut open.found);
         states.append(&mut open.touched);
-        states.retain(|record_key, _| (span.first..span.end).contains(&leaf_of(record_key.token)));
-        let first = first_token(span.first).unwrap_or(u64::MAX);
-        let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
+        states.retain(|record_key, _| {
+            (span.first..span.end).contains(&self.depth.leaf_of(record_key.token))
+        });
+        let first = self.depth.first_token(span.first).unwrap_or(u64::MAX);
+        let last = self
+            .depth
+            .first_token(span.end)
+            .map_or(u64::MAX, |end| end - 1);
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
         for (record_key, held) in replica.active_durable_states(first..=last) {
@@ -595,8 +636,9 @@ impl Forest {
         let states = self
             .take_record_hashes(&mut open, span, replica)
             .into_iter();
-        let states =
-            states.map(|(record_key, hash)| (leaf_of(record_key.token), record_key.bucket, hash));
+        let depth = self.depth;
+        let states = states
+            .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
         let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
         let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
         let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
@@ -662,13 +704,10 @@ impl Forest {
             right
                 .entry(placement)
                 .or_default()
-                .add(leaf_of(key.token), hash);
+                .add(self.depth.leaf_of(key.token), hash);
         }
         let empty = Trie::default();
-        let all = Span {
-            first: 0,
-            end: LEAVES,
-        };
+        let all = self.depth.all();
         let placements: BTreeSet<&Placement> = self.tries.keys().chain(right.keys()).collect();
         placements.into_iter().find_map(|placement| {
             let ours = self.tries.get(placement).unwrap_or(&empty);
@@ -686,16 +725,11 @@ impl Forest {
     }
 }
 
-/// Returns the lowest store key in a Merkle leaf. Empty if `leaf` is one past the last leaf.
-pub(crate) fn leaf_start_key(leaf: u32) -> Bytes {
-    first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
-}
-
-fn page_command(ticket: Ticket, start: Bytes, span: Span) -> Command {
+fn page_command(ticket: Ticket, start: Bytes, end: Bytes) -> Command {
     Command::Scan {
         ticket,
         table: Table::Objects,
-        bounds: Bounds::new(start, leaf_start_key(span.end), PAGE_ITEMS, PAGE_BYTES),
+        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
     }
 }
 

@@ -1,4 +1,4 @@
-//! A compact set of Merkle leaf numbers: at most 400 KiB even if it holds every leaf.
+//! A compact set of Merkle leaf numbers: about 400 KiB for a million adjacent ones.
 
 use std::collections::BTreeMap;
 

@@ -9,13 +9,12 @@
 use bytes::Bytes;
 use quorate_ring::Placement;
 
-use super::forest::leaf_start_key;
 use crate::{
     cluster::buckets::Catalogue,
     message::sync::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
     replica::{Held, hash::Hasher},
-    storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
+    storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::Depth},
 };
 
 const PAGE_ITEMS: usize = 256;
@@ -39,6 +38,7 @@ pub(crate) enum Wanted {
 /// A scan that lists the keys and clocks in some Merkle leaves, or sums them up in chunks.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
+    depth: Depth,
     placement: Placement,
     pub(crate) wanted: Wanted,
     /// The leaves to read, in ascending order.
@@ -71,7 +71,7 @@ impl LeafScan {
     /// command to the store.
     pub(crate) fn start(
         ticket: Ticket,
-        placement: Placement,
+        (depth, placement): (Depth, Placement),
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
         wanted: Wanted,
@@ -79,13 +79,14 @@ impl LeafScan {
     ) -> (Self, Option<Command>) {
         let first = after
             .as_ref()
-            .map_or(0, |record_key| leaf_of(record_key.token));
+            .map_or(0, |record_key| depth.leaf_of(record_key.token));
         let last = until
             .as_ref()
-            .map_or(u32::MAX, |record_key| leaf_of(record_key.token));
+            .map_or(u32::MAX, |record_key| depth.leaf_of(record_key.token));
         leaves.retain(|leaf| (first..=last).contains(leaf));
         let resumed = after.filter(|_| leaves.first() == Some(&first));
         let mut scan = Self {
+            depth,
             placement,
             wanted,
             leaves,
@@ -115,7 +116,7 @@ impl LeafScan {
     fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
             Some(token) if self.width > 1 => {
-                let leaf = leaf_of(u64::from_be_bytes(*token));
+                let leaf = self.depth.leaf_of(u64::from_be_bytes(*token));
                 self.page_leaves().binary_search(&leaf)
             }
             Some(_) | None => Ok(0),
@@ -135,9 +136,9 @@ impl LeafScan {
         let until = self
             .until
             .as_ref()
-            .filter(|until| leaf_of(until.token) == last);
+            .filter(|until| self.depth.leaf_of(until.token) == last);
         let end = until.map_or_else(
-            || leaf_start_key(last + 1),
+            || self.depth.start_key(last + 1),
             |until| successor(&until.store_key()),
         );
         Some(Command::Scan {
@@ -146,7 +147,7 @@ impl LeafScan {
             bounds: Bounds::new(
                 self.resumed
                     .clone()
-                    .unwrap_or_else(|| leaf_start_key(first)),
+                    .unwrap_or_else(|| self.depth.start_key(first)),
                 end,
                 PAGE_ITEMS,
                 PAGE_BYTES,
@@ -286,7 +287,7 @@ pub(crate) struct LeafDifference {
 }
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
-pub(crate) fn diff_key_lists(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
+pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
     let mut found = LeafDifference::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
@@ -307,7 +308,7 @@ pub(crate) fn diff_key_lists(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDiffer
             continue;
         }
         found.keys += 1;
-        let leaf = leaf_of(record_key.token);
+        let leaf = depth.leaf_of(record_key.token);
         if found.leaves.last() != Some(&leaf) {
             found.leaves.push(leaf);
         }
@@ -353,7 +354,7 @@ mod tests {
     use super::*;
     use crate::{
         model::versions::{Actor, Clock, ContextKey, Dot},
-        storage::{BucketId, Unreadable, trie::first_token},
+        storage::{BucketId, Unreadable},
     };
 
     fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
@@ -408,11 +409,11 @@ mod tests {
             entry(8, &[(1, 1)], 88),
             entry(9, &[(1, 1)], 9),
         ];
-        let found = diff_key_lists(&ours, &theirs);
+        let found = diff_key_lists(Depth::MIN, &ours, &theirs);
         assert_eq!(keys(&found.pulls), [4, 5, 6, 8, 9]);
         assert_eq!(keys(&found.pushes), [2, 3, 6, 8]);
         assert_eq!(found.keys, 7);
-        let back = diff_key_lists(&theirs, &ours);
+        let back = diff_key_lists(Depth::MIN, &theirs, &ours);
         assert_eq!(keys(&back.pulls), keys(&found.pushes));
         assert_eq!(keys(&back.pushes), keys(&found.pulls));
     }
@@ -429,15 +430,21 @@ mod tests {
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
         let mut hasher = Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
-        let tokens =
-            (0..2_000).flat_map(|leaf| (0..each).map(move |at| first_token(leaf).unwrap() + at));
+        let tokens = (0..2_000)
+            .flat_map(|leaf| (0..each).map(move |at| Depth::MIN.first_token(leaf).unwrap() + at));
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
         let range = KeyRange::default();
         let wanted = Wanted::Keys(usize::MAX);
-        let (mut scan, mut next) =
-            LeafScan::start(Ticket(1), placement, leaves.to_vec(), range, wanted, width);
+        let (mut scan, mut next) = LeafScan::start(
+            Ticket(1),
+            (Depth::MIN, placement),
+            leaves.to_vec(),
+            range,
+            wanted,
+            width,
+        );
         let mut commands = 0;
         let mut records = 0;
         while let Some(Command::Scan { ticket, bounds, .. }) = next {
@@ -448,7 +455,7 @@ mod tests {
             commands += 1;
             records += page.len();
             let more = start + page.len() < end;
-            let is_damaged = (bounds.start..bounds.end).contains(&leaf_start_key(damaged));
+            let is_damaged = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(damaged));
             let items = if is_damaged {
                 Err(Unreadable {
                     reason: String::new(),
@@ -480,7 +487,7 @@ mod tests {
 
     #[test]
     fn two_unreadable_records_cannot_help_each_other() {
-        let found = diff_key_lists(&[unreadable(1)], &[unreadable(1)]);
+        let found = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
         assert_eq!(found.keys, 0);
     }
 }

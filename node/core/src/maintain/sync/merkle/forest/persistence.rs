@@ -12,6 +12,9 @@
 //!
 //! In memory, each leaf has the sums that are on disk, except the *outdated* leaves. That also holds
 //! before the first scan is complete, so the scan saves only what it has changed.
+//!
+//! A change of depth gives the leaves' numbers a new meaning. It voids the seal, and the first scan begins
+//! again. The old sums stay until that scan replaces them; those beyond the last leaf are deleted.
 
 use std::time::Duration;
 
@@ -36,7 +39,7 @@ use crate::{
         Bounds, ScanResult, Table, Write,
         gap::Loss,
         trees::{self, TreeItem},
-        trie::{LEAVES, leaf_of},
+        trie::{Depth, Span},
     },
 };
 
@@ -46,12 +49,16 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 impl Derived for Forest {
     fn configure(&mut self, cx: &Cx<'_>) {
+        self.set_depth(cx.cluster.tree_depth(), cx.replica);
         self.on_catalogue_changed(&cx.cluster.catalogue);
     }
 
     /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
     fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
-        let leaf = leaf_of(write.key.token);
+        if self.saved.is_seal_void {
+            batch.push(trees::invalidate_trees());
+        }
+        let leaf = self.depth.leaf_of(write.key.token);
         let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
         self.saved.staged.push(change);
         if !write.is_last_in_leaf {
@@ -89,12 +96,15 @@ impl Derived for Forest {
     fn invalidate(&mut self, cx: &Cx<'_>, loss: Loss) {
         let cluster = cx.cluster;
         match loss {
-            Loss::Gap(gap) => {
-                (leaf_of(gap.first)..=leaf_of(gap.last))
-                    .for_each(|leaf| self.mark_for_rescan(leaf));
-            }
+            Loss::Gap(gap) if self.is_loading() => self.saved.lost.push((gap.first, gap.last)),
+            Loss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
             Loss::Quarantine => {
-                *self = Self::new(&cluster.context_key, cluster.me, cluster.gossip.life());
+                *self = Self::new(
+                    &cluster.context_key,
+                    cluster.me,
+                    cluster.gossip.life(),
+                    self.depth,
+                );
             }
         }
     }
@@ -137,6 +147,63 @@ impl Derived for Forest {
 }
 
 impl Forest {
+    /// Begins to build the tries again if the depth has changed.
+    fn set_depth(&mut self, depth: Depth, replica: &Replica) {
+        if self.depth == depth {
+            return;
+        }
+        // These writes will change their old leaves on disk, and their new ones in memory.
+        for token in replica.tokens_being_written() {
+            self.saved.outdated.insert(self.depth.leaf_of(token));
+            self.saved.outdated.insert(depth.leaf_of(token));
+        }
+        self.saved.void_seal();
+        self.depth = depth;
+        self.unknown_buckets = None;
+        self.unread = LeafSet::default();
+        self.doubts = LeafSet::default();
+        self.frontier = 0;
+        self.cursor = 0;
+        self.listed = 0;
+        self.scan = None;
+    }
+
+    /// Marks the leaves with these tokens to be scanned again. Most leaves of a deep tree have no records,
+    /// and so have lost none.
+    fn rescan_lost(&mut self, first: u64, last: u64) {
+        let span = Span {
+            first: self.depth.leaf_of(first),
+            end: self.depth.leaf_of(last.max(first)) + 1,
+        };
+        let used = self.tries.values().flat_map(|trie| trie.used(span));
+        let leaves: Vec<u32> = used.map(|(leaf, _)| leaf).collect();
+        for leaf in leaves {
+            self.mark_for_rescan(leaf);
+        }
+    }
+
+    /// Takes a batch of the leaves that only an earlier, deeper tree has had. They must be deleted on disk.
+    fn take_surplus_leaves(&mut self) -> Vec<u32> {
+        let surplus = Span {
+            first: self.depth.leaves(),
+            end: Depth::MAX.leaves(),
+        };
+        let outdated = &mut self.saved.outdated;
+        let marked = std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
+            outdated.first_at_or_after(leaf + 1)
+        });
+        let used = self.tries.values().flat_map(|trie| trie.used(surplus));
+        let leaves: Vec<u32> = marked
+            .chain(used.map(|(leaf, _)| leaf))
+            .take(BATCH_LEAVES / 2)
+            .collect();
+        for leaf in &leaves {
+            outdated.remove(*leaf);
+            self.tries.values_mut().for_each(|trie| trie.set(*leaf, 0));
+        }
+        leaves
+    }
+
     /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
     pub(super) const fn is_loading(&self) -> bool {
         self.saved.load.is_some()
@@ -160,7 +227,7 @@ impl Forest {
                     // because the hashes still include the bucket's records.
                     self.saved.sealed = replicas.collect();
                 }
-                Some(TreeItem::Leaf(leaf, sums)) if leaf < LEAVES => {
+                Some(TreeItem::Leaf(leaf, sums)) if leaf < Depth::MAX.leaves() => {
                     if sums.is_empty() {
                         self.unread.insert(leaf);
                         self.saved.outdated.insert(leaf);
@@ -180,17 +247,23 @@ impl Forest {
             return;
         }
         if last.is_err() {
-            // The stored hashes cannot be trusted, so all leaves have to be stored again.
-            self.saved.sealed = None;
-            (0..LEAVES).for_each(|leaf| self.saved.outdated.insert(leaf));
+            self.saved.has_unreadable = true;
+            self.saved.void_seal();
         }
+        for (first, last) in std::mem::take(&mut self.saved.lost) {
+            self.rescan_lost(first, last);
+        }
+        self.unread.remove_span(Span {
+            first: self.depth.leaves(),
+            end: Depth::MAX.leaves(),
+        });
         self.saved.load = None;
         let Some(sealed) = &self.saved.sealed else {
             self.unread = LeafSet::default();
             return;
         };
         self.placements.clone_from(sealed);
-        self.frontier = LEAVES;
+        self.frontier = self.depth.leaves();
         // Until a leaf without a stored hash is rescanned, give it a hash that no peer can have, so
         // that it never compares as equal.
         let mut next = self.unread.first_at_or_after(0);
@@ -208,9 +281,10 @@ impl Forest {
     fn is_seal_current(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.life;
         let lives = [(uuid, boot), (uuid, boot.saturating_sub(1))];
-        lives
-            .into_iter()
-            .any(|life| self.hasher.hash_boot_identity(life) == check)
+        !self.saved.is_seal_void
+            && lives
+                .into_iter()
+                .any(|life| self.hasher.hash_boot_identity(life, self.depth) == check)
     }
 
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
@@ -220,7 +294,7 @@ impl Forest {
         write: RecordWrite<'_>,
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
-        let leaf = leaf_of(write.key.token);
+        let leaf = self.depth.leaf_of(write.key.token);
         // The leaf's new hash is certain only if this batch has all its records in flight. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
@@ -252,6 +326,13 @@ impl Forest {
             self.saved.saving.is_none(),
             "one batch of sums is written at a time"
         );
+        if self.saved.is_seal_void {
+            self.saved.saving = Some(Saving {
+                deletes_seal: true,
+                ..Saving::default()
+            });
+            return vec![trees::invalidate_trees()];
+        }
         let sealed = self.saved.sealed.as_ref();
         // The seal, the marker that the stored hashes are valid, stays true unless a bucket is dropped. If
         // there is no such seal, a new one must wait until every leaf on disk is correct or marked unknown.
@@ -261,8 +342,10 @@ impl Forest {
         });
         let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
         let mut seals = is_due && (holds || self.is_built() && !self.has_leaves_to_scan());
-        let mut writes = Vec::new();
-        let mut leaves = Vec::new();
+        seals &= !self.saved.has_unreadable;
+        let mut leaves = self.take_surplus_leaves();
+        let delete = |leaf: &u32| trees::put_leaf(*leaf, Some(std::iter::empty()));
+        let mut writes: Vec<Write> = leaves.iter().map(delete).collect();
         let mut next = self.saved.outdated.first_at_or_after(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.frontier) {
             if writes.len() >= BATCH_LEAVES {
@@ -283,7 +366,7 @@ impl Forest {
             next = self.saved.outdated.first_at_or_after(leaf + 1);
         }
         if seals {
-            let check = self.hasher.hash_boot_identity(self.life);
+            let check = self.hasher.hash_boot_identity(self.life, self.depth);
             writes.push(trees::mark_trees_valid(
                 check,
                 self.placements
@@ -295,14 +378,23 @@ impl Forest {
             self.saved.outdated.remove(*leaf);
         }
         let seal = seals.then(|| self.placements.clone());
-        self.saved.saving = Some(Saving { leaves, seal });
+        self.saved.saving = Some(Saving {
+            leaves,
+            deletes_seal: false,
+            seal,
+        });
         writes
     }
 
     /// Handles the completion of the batch from [`save_outdated_hashes`](Self::save_outdated_hashes).
     /// Returns the pause before the next one.
     fn on_hashes_saved(&mut self) -> Duration {
-        let Saving { leaves, seal } = self.saved.saving.take().unwrap_or_default();
+        let Saving {
+            leaves,
+            deletes_seal,
+            seal,
+        } = self.saved.saving.take().unwrap_or_default();
+        self.saved.is_seal_void &= !deletes_seal;
         if seal.is_some() {
             self.saved.is_renewed = true;
             self.saved.sealed = seal;

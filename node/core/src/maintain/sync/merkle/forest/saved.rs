@@ -21,6 +21,12 @@ pub(super) struct Saved {
     pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
     /// True once this process has renewed the marker that declares the stored hashes valid.
     pub(super) is_renewed: bool,
+    /// True while the disk may have a seal that no longer holds. Every batch then deletes it.
+    pub(super) is_seal_void: bool,
+    /// True if some stored hashes could not be read. They may be wrong, so this process writes no seal.
+    pub(super) has_unreadable: bool,
+    /// The first and last token of each gap that the store has reported while the hashes were loading.
+    pub(super) lost: Vec<(u64, u64)>,
     /// Leaves whose hashes on disk are unknown, or differ from those in memory.
     pub(super) outdated: LeafSet,
     /// The batch of leaf hashes that is being written.
@@ -33,6 +39,7 @@ pub(super) struct Saved {
 #[derive(Debug, Default)]
 pub(super) struct Saving {
     pub(super) leaves: Vec<u32>,
+    pub(super) deletes_seal: bool,
     pub(super) seal: Option<BTreeMap<BucketId, Placement>>,
 }
 
@@ -42,6 +49,9 @@ impl Default for Saved {
             load: Some(Bytes::from_static(&[0])),
             sealed: None,
             is_renewed: false,
+            is_seal_void: false,
+            has_unreadable: false,
+            lost: Vec::new(),
             outdated: LeafSet::default(),
             saving: None,
             staged: SmallVec::new(),
@@ -50,6 +60,15 @@ impl Default for Saved {
 }
 
 impl Saved {
+    /// Stops trusting the seal, and has it deleted.
+    pub(super) fn void_seal(&mut self) {
+        self.is_seal_void = true;
+        self.sealed = None;
+        if let Some(saving) = &mut self.saving {
+            saving.seal = None;
+        }
+    }
+
     /// True if the stored leaf hashes may include records of this bucket. That requires the bucket to be
     /// listed in their validity marker (the seal); otherwise a restart would not notice that it was dropped.
     pub(super) fn may_include(&self, bucket: BucketId) -> bool {

@@ -117,7 +117,7 @@ impl ForestFixture {
         catalogue
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
-        let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1));
+        let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
         forest.load_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: Disk::default(),
@@ -284,7 +284,11 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
     fixture.check();
     let absent = Trie::default();
     let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
-    assert_ne!(trie.leaf(leaf_of(7 << 55)), 0, "unreadable is not absent");
+    assert_ne!(
+        trie.leaf(Depth::MIN.leaf_of(7 << 55)),
+        0,
+        "unreadable is not absent"
+    );
 }
 
 #[test]
@@ -306,7 +310,7 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
         fixture.put(token, n, false);
     }
     fixture.round();
-    let leaf = leaf_of(200 << 55);
+    let leaf = Depth::MIN.leaf_of(200 << 55);
     let sound = fixture
         .forest
         .trie(Placement::new(3))

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use crate::{
     effect::event::Event,
     node::fixture::{Fixture, record_key},
-    storage::{Table, identity::table::DirectoryVerdict, trees, trie::leaf_of},
+    storage::{Table, identity::table::DirectoryVerdict, trees, trie::Depth},
 };
 
 /// Returns test keys of which some share a Merkle leaf and some do not.
@@ -16,7 +16,7 @@ fn keys(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
-        let leaf = leaf_of(record_key(&fixture.node.shared.cluster, &key).token);
+        let leaf = Depth::MIN.leaf_of(record_key(&fixture.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
     let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
