@@ -14,6 +14,7 @@ use crate::{
     error::{Error, Result},
     ids::OpId,
     ops::{
+        batch::send_all,
         feed::Feed,
         get::{Get, WaitingGet},
         keys::Keys,
@@ -31,6 +32,16 @@ pub async fn get(get: Get) -> Result<GetReply> {
 /// Sends a put or a delete, and returns the node's raw reply.
 pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
     Ok(write.reply().await?.0)
+}
+
+/// Sends gets as one batch, and returns the nodes' raw replies in the same order.
+pub async fn get_many(gets: Vec<Get>) -> Vec<Result<GetReply>> {
+    send_all(gets, usize::MAX, get).await
+}
+
+/// Sends puts or deletes of distinct keys as one batch, and returns the nodes' raw replies in the same order.
+pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply>> {
+    send_all(writes, usize::MAX, write).await
 }
 
 /// Converts the error of the read that precedes a delete, so that its advice fits the delete.

@@ -1,9 +1,14 @@
-//! Batches: many gets or writes that are sent concurrently.
+//! Batches: many gets or writes that share packets, messages between nodes, and syncs.
+//!
+//! The operations start in one go, so those for one node leave in one write to its stream. The node takes
+//! what arrives together as a batch. Each key keeps a frame of its own, so that a slow key delays no other
+//! answer, and a retry or a cancellation needs no second set of rules.
 
 use std::collections::BTreeSet;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use quorate_wire::Update;
+use tokio::task::coop::unconstrained;
 
 use super::{
     get::{Get, Got},
@@ -11,16 +16,16 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-const CONCURRENCY: usize = 64;
+const CONCURRENCY: usize = 256;
 
-/// Gets or writes that are sent concurrently. A batch is neither atomic nor ordered: each operation
+/// Gets or writes that share messages and syncs. A batch is neither atomic nor ordered: each operation
 /// is routed and retried on its own, and has its own result and timeout.
 ///
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(bucket: Bucket) {
 /// let puts = (0..10_000).map(|n| bucket.put(format!("user/{n}"), "new").if_absent().w(3));
-/// let results = puts.collect::<Batch<_>>().concurrency(256).send().await;
+/// let results = puts.collect::<Batch<_>>().send().await;
 /// println!("{} failed", results.iter().filter(|result| result.is_err()).count());
 /// # }
 /// ```
@@ -80,8 +85,9 @@ impl<O: Operation> FromIterator<O> for Batch<O> {
 }
 
 impl<O: Operation> Batch<O> {
-    /// Sets how many operations run at a time: at least 1, and 64 by default. A higher number raises
-    /// throughput until the nodes are saturated; beyond that it only raises latency.
+    /// Sets how many operations run at a time: at least 1, and 256 by default. A higher number raises
+    /// throughput until the nodes are saturated; beyond that it only raises latency. The client's
+    /// [`max_in_flight`](crate::ClientBuilder::max_in_flight) applies too.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
         self.concurrency = concurrency.max(1);
         self
@@ -110,17 +116,30 @@ impl<O: Operation> Batch<O> {
     }
 
     pub(super) async fn send_unchecked(self) -> Vec<Result<O::Output>> {
-        let numbered = stream::iter(self.operations.into_iter().enumerate());
-        // Let the operations complete in any order, so that a slow one does not keep others from starting.
-        let sent = numbered
-            .map(send_numbered)
-            .buffer_unordered(self.concurrency);
-        let mut results: Vec<_> = sent.collect().await;
-        results.sort_unstable_by_key(|(number, _)| *number);
-        results.into_iter().map(|(_, result)| result).collect()
+        send_all(self.operations, self.concurrency, O::send).await
     }
 }
 
-async fn send_numbered<O: Operation>(numbered: (usize, O)) -> (usize, Result<O::Output>) {
-    (numbered.0, numbered.1.send().await)
+/// Runs `send` for each operation, `concurrency` at a time, and returns the results in the same order.
+pub(crate) async fn send_all<O, F: Future>(
+    operations: Vec<O>,
+    concurrency: usize,
+    send: impl Fn(O) -> F,
+) -> Vec<F::Output> {
+    let mut results: Vec<_> = operations.iter().map(|_| None).collect();
+    let mut waiting = operations.into_iter().enumerate();
+    // Let the operations complete in any order, so that a slow one does not keep others from starting.
+    let mut running = FuturesUnordered::new();
+    loop {
+        while running.len() < concurrency
+            && let Some((number, operation)) = waiting.next()
+        {
+            running.push(send(operation).map(move |result| (number, result)));
+        }
+        // Tokio's budget would end the task's turn after 128 answers, and poll all others in vain.
+        let Some((number, result)) = unconstrained(running.next()).await else {
+            return results.into_iter().flatten().collect();
+        };
+        results[number] = Some(result);
+    }
 }

@@ -93,6 +93,8 @@ pub mod kind {
     pub const ACCESS_IS: u16 = 133;
     /// Any message between nodes.
     pub const PEER_MESSAGE: u16 = 201;
+    /// Several messages between nodes.
+    pub const PEER_BATCH: u16 = 202;
     /// [`Hello`](crate::Hello).
     pub const HELLO: u16 = 1000;
     /// [`HelloReply`](crate::HelloReply).
@@ -207,11 +209,37 @@ pub fn append<T: Serialize + ?Sized>(
     })
 }
 
+/// Like [`append`], for a body that is a list. The items for which `is_positional` holds go without the names
+/// of their fields, which is faster.
+pub fn append_list<T: Serialize>(
+    out: &mut BytesMut,
+    kind: u16,
+    items: &[T],
+    is_positional: impl Fn(&T) -> bool,
+) -> Result<(), EncodeError> {
+    const ARRAY_32: u8 = 0xdd;
+    or_undo(out, |out, start| {
+        out.put_bytes(0, HEADER_BYTES);
+        out.put_u8(ARRAY_32);
+        // A longer list exceeds the size of a frame.
+        out.put_u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
+        for item in items {
+            if is_positional(item) {
+                rmp_serde::encode::write(&mut BodyWriter(out), item)?;
+            } else {
+                rmp_serde::encode::write_named(&mut BodyWriter(out), item)?;
+            }
+        }
+        put_header(out, start, kind, 0)
+    })
+}
+
 /// Appends a body to its buffer. After a large value it leaves room for the remaining fields, which would
 /// otherwise double the buffer, and copy the value again.
 struct BodyWriter<'a>(&'a mut BytesMut);
 
 impl io::Write for BodyWriter<'_> {
+    #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         const ROOM: usize = 4 << 10;
         if bytes.len() > ROOM {
@@ -219,6 +247,11 @@ impl io::Write for BodyWriter<'_> {
         }
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write(bytes).map(drop)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -5,9 +5,11 @@
 //!
 //! Serde derives the bytes from the declarations, so the names of variants and fields are part of
 //! the protocol. A reader skips fields that it does not know, and drops a message with an unknown
-//! variant. A field that is added after a release needs `#[serde(default)]`.
+//! variant. A field that is added after a release needs `#[serde(default)]`. In a [`batch`], the most
+//! frequent messages go without the names of their fields.
 
 mod basics;
+pub mod batch;
 pub(crate) mod call;
 pub mod feed;
 pub mod fetch;

@@ -8,6 +8,7 @@
 //! No code touches the disk or awaits while it holds the lock. Nor does a request visit the other requests,
 //! the connections or the buckets there.
 
+mod batch;
 mod gauges;
 mod grants;
 mod load;
@@ -48,7 +49,7 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{CredentialId, Frame, Hello, Request, Response};
+use quorate_wire::{CredentialId, Hello, Request, Response};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::sleep_until,
@@ -62,12 +63,7 @@ use crate::{
         readers::{ReadResult, Readers},
         store_thread::Store,
     },
-    net::{
-        buffers::Buffers,
-        clients::Clients,
-        codec::{ClientBatch, decode_message, send_response},
-        link::Link,
-    },
+    net::{buffers::Buffers, clients::Clients, codec::send_response, link::Link},
     observe::{
         metrics::Metrics,
         recent_events::{Names, RecentEvents},
@@ -318,9 +314,7 @@ impl Host {
             self.clients
                 .send_ring(|| self.inner().node.view().ring_reply());
         }
-        for outgoing in outgoing {
-            self.send(outgoing, end);
-        }
+        self.send_all(outgoing, end);
         if has_commands {
             self.commands.notify_one();
         }
@@ -328,13 +322,6 @@ impl Host {
             self.sooner.notify_one();
         }
         result
-    }
-
-    fn send(&self, outgoing: Outgoing, now: Instant) {
-        match outgoing {
-            Outgoing::Message(link, class, message) => link.send(class, &message, &self.metrics),
-            Outgoing::Answer(request, response) => self.deliver_response(request, response, now),
-        }
     }
 
     fn deliver_response(&self, request: OpenRequest, mut response: Response, now: Instant) {
@@ -374,57 +361,14 @@ impl Host {
         }
     }
 
-    /// Passes the requests of one client to the node, in the order of their arrival.
-    pub(super) fn on_client_requests(
-        &self,
-        requests: Vec<(u64, Request)>,
-        cancelled: &BTreeMap<u64, usize>,
-        batch: &Arc<ClientBatch>,
-        from: &Principal,
-    ) {
-        self.drive_node(|inner, now| {
-            for (frame, request) in requests {
-                // A request that waits for a change must not keep the memory of the others for that long.
-                let batch = if let Request::Wait(_) | Request::Feed(_) = request {
-                    Arc::new(ClientBatch {
-                        send_queue: batch.send_queue.clone(),
-                        leases: None,
-                    })
-                } else {
-                    batch.clone()
-                };
-                inner.start_request(now, Recipient::SendQueue { batch, frame }, from, request);
-                self.process_outputs(inner);
-            }
-            if !cancelled.is_empty() {
-                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.send_queue, *frame);
-                let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
-                self.metrics.cancels.inc_by(ids.len() as u64);
-                inner.node.handle_cancel(now, &ids);
-            }
-        });
-    }
-
     /// Passes the node a request that did not come over QUIC, for example an HTTP request. A write without
     /// an operation id gets one.
     pub(super) fn submit_request(
         self: &Arc<Self>,
-        mut request: Request,
+        request: Request,
         from: &Principal,
     ) -> PendingResponse {
-        let write = self
-            .op_ids
-            .assign_op_id(&mut request, || self.cluster_time_ms());
-        let (sender, answer) = oneshot::channel();
-        let id = self.drive_node(|inner, now| {
-            inner.start_request(now, Recipient::Task(sender), from, request)
-        });
-        PendingResponse {
-            host: self.clone(),
-            id,
-            answer,
-            write,
-        }
+        self.drive_node(|inner, now| self.start_for_task(inner, now, request, from))
     }
 
     /// Like [`submit_request`](Self::submit_request), but a read first waits for the memory that its answer
@@ -455,40 +399,19 @@ impl Host {
         });
     }
 
-    /// Passes the messages of one peer to the node.
-    pub(super) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
-        let frames = frames.into_iter();
-        let mut messages = Vec::with_capacity(frames.size_hint().0);
-        for message in frames.filter_map(|frame| decode_message(&frame, &self.metrics)) {
-            if let Message::Gossip(gossip) = &message {
-                self.metrics.gossip.count_received(&gossip.kind);
-            }
-            messages.extend(self.intercept_message(from, message));
-        }
-        self.drive_node(|inner, now| {
-            for message in messages {
-                inner.node.handle_message(now, from, message);
-                self.process_outputs(inner);
-            }
-        });
-    }
-
     fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
-        self.drive_node(|inner, now| {
-            for completion in completions {
-                match completion {
-                    Completion::Read { .. } | Completion::ReadMany { .. } => inner.reading -= 1,
-                    Completion::Scanned { .. } => {
-                        inner.reading -= 1;
-                        inner.node.handle_gaps(inner.store.reader().gaps());
-                    }
-                    Completion::Written { .. }
-                    | Completion::Full { .. }
-                    | Completion::Failed { .. } => {}
+        self.drive_in_batches(completions, |inner, now, completion| {
+            match completion {
+                Completion::Read { .. } | Completion::ReadMany { .. } => inner.reading -= 1,
+                Completion::Scanned { .. } => {
+                    inner.reading -= 1;
+                    inner.node.handle_gaps(inner.store.reader().gaps());
                 }
-                inner.node.handle_completion(now, completion);
-                self.process_outputs(inner);
+                Completion::Written { .. }
+                | Completion::Full { .. }
+                | Completion::Failed { .. } => {}
             }
+            inner.node.handle_completion(now, completion);
         });
     }
 

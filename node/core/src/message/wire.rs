@@ -1,6 +1,6 @@
 //! Encodes a [`Message`] as a frame, and decodes it.
 //!
-//! All messages use the [`quorate_wire::frame`] layout with the kind [`PEER_MESSAGE`]. The body is
+//! Single messages use the [`quorate_wire::frame`] layout with the kind [`PEER_MESSAGE`]. The body is
 //! the MessagePack form that serde derives from [`Message`].
 
 use bytes::{Bytes, BytesMut};
@@ -55,11 +55,16 @@ pub fn decode_frame(frame: &Frame) -> Result<Message, DecodeError> {
 
 /// Decodes bytes that are exactly one frame, such as a datagram.
 pub fn decode(bytes: &Bytes) -> Result<Message, BadMessage> {
+    Ok(decode_frame(&only_frame(bytes)?)?)
+}
+
+/// Returns the frame of which the bytes consist.
+pub fn only_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
     let mut reader = FrameReader::new();
     reader.feed(bytes.clone());
     let frame = reader.next_frame()?.ok_or(BadMessage::NotOneFrame)?;
     if !reader.is_at_boundary() {
         return Err(BadMessage::NotOneFrame);
     }
-    Ok(decode_frame(&frame)?)
+    Ok(frame)
 }

@@ -95,8 +95,19 @@ impl Buffers {
                 metrics,
             )));
         };
-        let mut response = ask().await?;
-        Self::refuse_if_no_room(&pool, &mut response, usize::MAX, |limit| {
+        let response = ask().await?;
+        Ok(self.charge_response(user, &pool, response, metrics))
+    }
+
+    /// Counts the values of an answer in the user's `pool`. Returns a refusal instead if that has no room.
+    pub(crate) fn charge_response(
+        &self,
+        user: &str,
+        pool: &BytePool,
+        mut response: Response,
+        metrics: &Metrics,
+    ) -> Response {
+        Self::refuse_if_no_room(pool, &mut response, usize::MAX, |limit| {
             metrics.count_refused(limit);
         });
         if let Response::Got(got) = &mut response {
@@ -107,7 +118,7 @@ impl Buffers {
                     .map(|value| self.charge_answer(user, value));
             }
         }
-        Ok(response)
+        response
     }
 }
 

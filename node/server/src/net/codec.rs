@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_core::message::{Message, wire};
+use quorate_core::message::{Message, batch};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
 use super::send_queue::{PushError, SendQueue};
@@ -77,14 +77,11 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
         .ok()
 }
 
-/// Decodes a peer's message. If it is invalid, counts it in the metrics and returns `None`.
-pub(crate) fn decode_message(frame: &Frame, metrics: &Metrics) -> Option<Message> {
-    match wire::decode_frame(frame) {
-        Ok(message) => Some(message),
-        Err(error) => {
-            metrics.undecodable.inc();
-            tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
-            None
-        }
-    }
+/// Decodes a peer's frame. If it is invalid, counts it in the metrics and returns no message.
+pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
+    batch::decode_frame(frame).unwrap_or_else(|error| {
+        metrics.undecodable.inc();
+        tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
+        Vec::new()
+    })
 }

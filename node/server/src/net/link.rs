@@ -15,7 +15,7 @@ use quorate_client::{
     tls::TlsError,
     transport::{ConnectFailure, close, connect},
 };
-use quorate_core::message::{Class, Message, wire};
+use quorate_core::message::{Class, Message, batch, wire};
 use quorate_ring::Member;
 use quorate_wire::Hello;
 use tokio::{
@@ -153,8 +153,18 @@ impl Link {
 
     /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
     pub(crate) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
+        self.send_frame(class, std::slice::from_ref(message), metrics);
+    }
+
+    /// Like [`send`](Self::send), for messages that a [`batch::Packer`] has put into one frame.
+    pub(crate) fn send_frame(&self, class: Class, messages: &[Message], metrics: &Metrics) {
         let (send_queue, name) = match class {
-            Class::Gossip => return self.send_gossip(message, metrics),
+            Class::Gossip => {
+                for message in messages {
+                    self.send_gossip(message, metrics);
+                }
+                return;
+            }
             Class::Control => (&self.control, "control"),
             Class::Data => (&self.data, "data"),
             Class::Bulk => (&self.bulk, "bulk"),
@@ -162,7 +172,7 @@ impl Link {
         let mut large = None;
         let pushed = send_queue.try_push(|buffer| {
             let start = buffer.len();
-            wire::append(message, buffer)?;
+            batch::append(messages, buffer)?;
             if class != Class::Control && LARGE_BYTES < buffer.len() - start {
                 // The earlier frames are copied, so that they do not keep the large buffer alive.
                 let mut frame = std::mem::take(buffer);

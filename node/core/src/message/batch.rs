@@ -1,0 +1,128 @@
+//! Packs the messages of many gets and writes into one frame, which the receiver handles as one batch.
+//!
+//! Each message keeps its own id and epochs, and is checked, answered and repeated by itself. The order stays,
+//! because a delta that overtakes its base costs a round trip.
+//!
+//! The frame has the kind [`PEER_BATCH`], and its body is a list. Except in forwarded writes, fields are
+//! known by their position. So a new field in one of those messages needs a new version of the protocol.
+
+use bytes::{Bytes, BytesMut};
+use quorate_wire::{
+    DecodeError, EncodeError, Frame, Response, decode_body,
+    frame::{self, kind::PEER_BATCH},
+};
+use serde::de::Error;
+
+use super::{
+    Message, ReplicaState,
+    strong::{StrongRequest, StrongVote},
+    wire,
+};
+
+/// The most messages in one frame.
+pub const MESSAGES_MAX: usize = 128;
+/// The most bytes of keys and values that share a frame. Larger frames would go by the queue for bulk data.
+const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+/// A larger frame is refused, because many tiny messages take far more memory when they are decoded.
+const BODY_BYTES_MAX: usize = 1 << 20;
+/// About the bytes of a version in an answer, without its value.
+const VERSION_BYTES: usize = 128;
+
+/// Divides the messages for one peer into frames.
+#[derive(Debug, Default)]
+pub struct Packer {
+    frames: Vec<Vec<Message>>,
+    /// The bytes that the last frame can still take. `None` if its message goes alone.
+    room: Option<usize>,
+}
+
+impl Packer {
+    /// Adds a message to the last frame, or begins another.
+    pub fn push(&mut self, message: Message) {
+        let bytes = payload_bytes(&message).unwrap_or(usize::MAX);
+        self.room = self.room.and_then(|room| room.checked_sub(bytes));
+        if let Some(last) = self.frames.last_mut()
+            && self.room.is_some()
+            && last.len() < MESSAGES_MAX
+        {
+            last.push(message);
+        } else {
+            self.frames.push(vec![message]);
+            self.room = PAYLOAD_BYTES_MAX.checked_sub(bytes);
+        }
+    }
+
+    /// Returns the messages of each frame, in their order.
+    #[must_use]
+    pub fn into_frames(self) -> Vec<Vec<Message>> {
+        self.frames
+    }
+}
+
+/// Returns the bytes of a message's keys and values, or `None` if it shares no frame.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "other messages are rare, or are pages already"
+)]
+fn payload_bytes(message: &Message) -> Option<usize> {
+    let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    Some(match message {
+        Message::Replicate { key, record, .. }
+        | Message::Strong {
+            request: StrongRequest::Accept { key, record, .. },
+            ..
+        } => key.key.len() + record.len(),
+        Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
+        Message::Strong {
+            request: StrongRequest::Prepare { key, .. },
+            ..
+        } => key.key.len(),
+        Message::Fetch { request, .. } => request.key.key.len(),
+        Message::Fetched { reply, .. } => match &reply.state {
+            ReplicaState::Present(record) => record.len(),
+            ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
+        },
+        Message::StrongVoted {
+            vote: StrongVote::Promised { record, .. },
+            ..
+        } => record.len(),
+        Message::Replicated { .. } | Message::StrongVoted { .. } => 0,
+        Message::Forward(request) => {
+            let write = &request.write;
+            write.key.len() + write.sort.len() + len(&write.value) + len(&write.context)
+        }
+        Message::Forwarded {
+            response: Response::Written(reply),
+            ..
+        } => {
+            let versions = reply
+                .siblings
+                .iter()
+                .map(|version| VERSION_BYTES + len(&version.value));
+            reply.context.len() + versions.sum::<usize>()
+        }
+        _ => return None,
+    })
+}
+
+/// Appends one frame of a [`Packer`]. If it would exceed its limit, `out` is left unchanged.
+pub fn append(messages: &[Message], out: &mut BytesMut) -> Result<(), EncodeError> {
+    if let [message] = messages {
+        return wire::append(message, out);
+    }
+    // The requests and answers of clients leave out fields, so they need their names.
+    frame::append_list(out, PEER_BATCH, messages, |message| {
+        !matches!(message, Message::Forward(_) | Message::Forwarded { .. })
+    })
+}
+
+/// Decodes a frame with one message or several.
+pub fn decode_frame(frame: &Frame) -> Result<Vec<Message>, DecodeError> {
+    if frame.kind != PEER_BATCH {
+        return Ok(vec![wire::decode_frame(frame)?]);
+    }
+    if frame.body.len() > BODY_BYTES_MAX {
+        return Err(DecodeError::Body(Error::custom("the batch is too large")));
+    }
+    decode_body(&frame.body)
+}

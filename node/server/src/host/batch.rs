@@ -1,0 +1,198 @@
+//! Passes many inputs to the node at once, and packs the messages that they cause.
+//!
+//! A *batch* is the inputs that the node handles while it holds its lock once. Their messages to one peer
+//! share a frame, which becomes a batch there. Their writes go to the store together, and share a sync.
+//!
+//! The core sees each key by itself. So a key in a batch has the same rules, limits and outcome as any other.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::{
+    effect::api::Moment,
+    message::{
+        Class, Message, Principal,
+        batch::{self, Packer},
+    },
+};
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{Frame, Limit, Request, Response};
+use tokio::sync::oneshot;
+
+use super::{Host, HostState, Outgoing, PendingResponse, Recipient};
+use crate::net::{
+    buffers::{refuse_for_memory, reserve_with_timeout},
+    codec::{ANSWER_PARTS, ClientBatch, decode_messages},
+};
+
+/// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
+const INPUTS_MAX: usize = batch::MESSAGES_MAX;
+
+impl Host {
+    /// Lets `feed` pass each input to the node, in as few batches as possible.
+    pub(super) fn drive_in_batches<T>(
+        &self,
+        inputs: impl IntoIterator<Item = T>,
+        mut feed: impl FnMut(&mut HostState, Moment, T),
+    ) {
+        let mut inputs = inputs.into_iter().peekable();
+        while inputs.peek().is_some() {
+            self.drive_node(|inner, now| {
+                for input in inputs.by_ref().take(INPUTS_MAX) {
+                    feed(inner, now, input);
+                    self.process_outputs(inner);
+                }
+            });
+        }
+    }
+
+    /// Sends the messages and answers of one batch.
+    pub(super) fn send_all(&self, outgoing: Vec<Outgoing>, now: Instant) {
+        let mut packers = BTreeMap::new();
+        for outgoing in outgoing {
+            match outgoing {
+                Outgoing::Message(link, Class::Data, message) => {
+                    let (_, packer) = packers
+                        .entry(Arc::as_ptr(&link))
+                        .or_insert_with(|| (link, Packer::default()));
+                    packer.push(message);
+                }
+                Outgoing::Message(link, class, message) => {
+                    link.send(class, &message, &self.metrics)
+                }
+                Outgoing::Answer(request, response) => {
+                    self.deliver_response(request, response, now)
+                }
+            }
+        }
+        for (link, packer) in packers.into_values() {
+            for messages in packer.into_frames() {
+                link.send_frame(Class::Data, &messages, &self.metrics);
+            }
+        }
+    }
+
+    /// Passes the requests of one client to the node, in the order of their arrival.
+    pub(crate) fn on_client_requests(
+        &self,
+        requests: Vec<(u64, Request)>,
+        cancelled: &BTreeMap<u64, usize>,
+        batch: &Arc<ClientBatch>,
+        from: &Principal,
+    ) {
+        self.drive_in_batches(requests, |inner, now, (frame, request)| {
+            // A request that waits for a change must not keep the memory of the others for that long.
+            let batch = if let Request::Wait(_) | Request::Feed(_) = request {
+                Arc::new(ClientBatch {
+                    send_queue: batch.send_queue.clone(),
+                    leases: None,
+                })
+            } else {
+                batch.clone()
+            };
+            inner.start_request(now, Recipient::SendQueue { batch, frame }, from, request);
+        });
+        if !cancelled.is_empty() {
+            self.drive_node(|inner, now| {
+                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.send_queue, *frame);
+                let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
+                self.metrics.cancels.inc_by(ids.len() as u64);
+                inner.node.handle_cancel(now, &ids);
+            });
+        }
+    }
+
+    /// Passes the messages of one peer to the node.
+    pub(crate) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
+        let mut messages = Vec::new();
+        for frame in frames {
+            let decoded = decode_messages(&frame, &self.metrics);
+            messages.reserve(decoded.len());
+            for message in decoded {
+                if let Message::Gossip(gossip) = &message {
+                    self.metrics.gossip.count_received(&gossip.kind);
+                }
+                messages.extend(self.intercept_message(from, message));
+            }
+        }
+        self.drive_in_batches(messages, |inner, now, message| {
+            inner.node.handle_message(now, from, message);
+        });
+    }
+
+    /// Like [`submit_request`](Self::submit_request) for each request, but they share messages and syncs.
+    pub(crate) fn submit_batch(
+        self: &Arc<Self>,
+        requests: Vec<Request>,
+        from: &Principal,
+    ) -> Vec<PendingResponse> {
+        let mut pending = Vec::with_capacity(requests.len());
+        self.drive_in_batches(requests, |inner, now, request| {
+            pending.push(self.start_for_task(inner, now, request, from));
+        });
+        pending
+    }
+
+    /// Starts a request whose answer goes to a task.
+    pub(super) fn start_for_task(
+        self: &Arc<Self>,
+        inner: &mut HostState,
+        now: Moment,
+        mut request: Request,
+        from: &Principal,
+    ) -> PendingResponse {
+        let write = self
+            .op_ids
+            .assign_op_id(&mut request, || inner.node.view().time_ms(now));
+        let (sender, answer) = oneshot::channel();
+        PendingResponse {
+            id: inner.start_request(now, Recipient::Task(sender), from, request),
+            host: self.clone(),
+            answer,
+            write,
+        }
+    }
+
+    /// Runs requests in batches, each once there is memory for its answers. Returns these in the same order.
+    pub(crate) async fn reserve_and_submit_batch(
+        self: &Arc<Self>,
+        requests: Vec<Request>,
+        from: &Principal,
+    ) -> Vec<Result<Response, oneshot::error::RecvError>> {
+        let pool = self.buffers.answers.of(&from.name);
+        let mut answers = Vec::with_capacity(requests.len());
+        let mut requests = requests.into_iter();
+        while !requests.as_slice().is_empty() {
+            let mut batch = Vec::new();
+            let mut expected = 0;
+            while batch.len() < INPUTS_MAX
+                && expected <= pool.max() / ANSWER_PARTS
+                && let Some(request) = requests.next()
+            {
+                expected += self.buffers.sizes.estimate(&request);
+                batch.push(request);
+            }
+            let Some(_expected) = reserve_with_timeout(&pool, expected).await else {
+                // The later requests would each wait as long again.
+                for _ in 0..batch.len() + requests.len() {
+                    answers.push(Ok(Response::Error(refuse_for_memory(
+                        Limit::AnswerBytes,
+                        &self.metrics,
+                    ))));
+                }
+                break;
+            };
+            for pending in self.submit_batch(batch, from) {
+                let answer = pending.await;
+                answers.push(answer.map(|response| {
+                    self.buffers
+                        .charge_response(&from.name, &pool, response, &self.metrics)
+                }));
+            }
+        }
+        answers
+    }
+}
