@@ -44,6 +44,7 @@ mod access;
 mod admission;
 mod anti_entropy;
 mod availability;
+mod batches;
 mod buckets;
 mod clients;
 mod clocks;

@@ -197,6 +197,8 @@ pub struct WorkloadOptions {
     pub ttl_max_ms: u64,
     /// How many gets per million carry the causal context that their client last received for the key.
     pub sessions: u32,
+    /// The most operations in a client's batch. With zero, no messages share a frame either.
+    pub batch_max: usize,
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
     /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.

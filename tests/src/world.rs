@@ -4,6 +4,7 @@
 //! carries out the outputs. `observe` decides which answers are right, the nemesis decides what goes
 //! wrong, and `run` describes a whole run.
 
+pub mod batches;
 pub mod clock;
 mod codec;
 pub mod disk;
@@ -23,7 +24,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     effect::{api::Output, event::Event as NodeEvent},
-    message::{Message, Principal, Role, wire},
+    message::{Class, Message, Principal, Role},
     model::gc_epoch::GcEpoch,
     node::Node,
 };
@@ -67,13 +68,14 @@ use crate::{
     process::{Input, PlannedCrash, Process, Waiting},
     run::maintenance::Drains,
     world::{
+        batches::Batches,
         clock::Clock,
         disk::Disk,
         event_queue::EventQueue,
         layout::Layout,
         net::Network,
         rng::Rng,
-        trace::{Trace, fingerprint, weight},
+        trace::{Trace, fingerprint},
     },
 };
 
@@ -90,6 +92,8 @@ pub struct World {
     pub processes: Vec<Process>,
     /// The simulated network between the nodes.
     pub network: Network,
+    /// The batches of clients, and the messages that share frames.
+    pub batches: Batches,
     /// The clients.
     pub workload: Workload,
     /// What clients did and which answers they received.
@@ -234,6 +238,7 @@ impl World {
             queue: EventQueue::default(),
             indexes: indexes(&processes),
             network: Network::new(count, options.net.clone(), options.seed),
+            batches: Batches::new(options.seed),
             history: History::new(keys),
             session: Session::new(keys, options.replicas, options.lww),
             stamps: Stamps::new(keys),
@@ -325,7 +330,12 @@ impl World {
         self.now = at;
         self.rule(bounds::in_flight(self.queue.pending(), at));
         match event {
-            Event::Deliver { from, to, payload } => self.deliver(from, to, payload),
+            Event::Deliver { from, to, payload } => {
+                for message in payload.into_messages() {
+                    self.deliver(from, to, Box::new(message));
+                }
+            }
+            Event::Pack(from, to) => self.pack(from, to),
             Event::Request(attempt) => self.request(attempt),
             Event::Hear(serial, heard) => self.hear(serial, heard),
             Event::Timer(node, life) => {
@@ -378,14 +388,10 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, from: usize, to: usize, payload: Payload) {
+    fn deliver(&mut self, from: usize, to: usize, message: Box<Message>) {
         if self.processes[to].machine.is_none() {
             return;
         }
-        let message = match payload {
-            Payload::Plain(message) => message,
-            Payload::Encoded(bytes) => Box::new(wire::decode(&bytes).expect(codec::CODEC)),
-        };
         let print = fingerprint(&message);
         self.trace.mix(self.now, to as u64, print);
         if self.trace.prints() {
@@ -448,9 +454,9 @@ impl World {
     }
 
     fn operation(&mut self) {
-        self.one_operation();
+        let count = self.begin_operations();
         if self.faulty {
-            let at = self.now + self.workload.pause();
+            let at = self.now + (0..count).map(|_| self.workload.pause()).sum::<u64>();
             self.queue.plan(at, Event::Operation);
         }
     }
@@ -498,6 +504,11 @@ impl World {
 
     /// Begins the next operation of a random client.
     pub(crate) fn one_operation(&mut self) {
+        let attempt = self.next_attempt();
+        self.send_request(attempt);
+    }
+
+    fn next_attempt(&mut self) -> Attempt {
         let attempt = self
             .workload
             .next_op(self.now, &mut self.history, &self.session);
@@ -505,11 +516,17 @@ impl World {
             self.queue
                 .plan(self.now + pause, Event::Again(attempt.serial));
         }
-        self.send_request(attempt);
+        attempt
     }
 
     /// Sends a client's request over the network to its node.
-    pub fn send_request(&mut self, mut attempt: Attempt) {
+    pub fn send_request(&mut self, attempt: Attempt) {
+        let arrival = self.network.client_send(self.now);
+        self.plan_request(attempt, arrival);
+    }
+
+    /// Sends a request that arrives at this time, or is lost.
+    fn plan_request(&mut self, mut attempt: Attempt, arrival: Option<u64>) {
         self.steer(&mut attempt);
         // In the recovery phase, clients avoid the permanently dead nodes and ask the next one. The operator
         // avoids a lost site at once.
@@ -542,7 +559,7 @@ impl World {
         let gives_up = self.now + self.workload.client_timeout();
         self.queue
             .plan(gives_up, Event::Hear(attempt.serial, Heard::Silence));
-        if let Some(at) = self.network.client_send(self.now) {
+        if let Some(at) = arrival {
             let mut attempt = Box::new(attempt);
             if self.options.encode {
                 attempt.request = codec::reencode_request(&attempt.request);
@@ -640,7 +657,7 @@ impl World {
                 break;
             }
             match output {
-                Output::Send { to, message, .. } => self.say(node, &machine, to, message),
+                Output::Send { to, class, message } => self.say(node, &machine, to, class, message),
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
                 Output::Store(command) => self.store(node, command),
                 Output::Connect(member) => {
@@ -677,7 +694,7 @@ impl World {
         }
     }
 
-    pub(crate) fn send(&mut self, from: usize, to: NodeId, message: Message) {
+    pub(crate) fn send(&mut self, from: usize, to: NodeId, class: Class, message: Message) {
         let Some(&to) = self.indexes.get(&to) else {
             return;
         };
@@ -690,27 +707,7 @@ impl World {
             // No process listens at that address.
             return;
         }
-        let bytes = if self.options.net.bandwidth == 0 {
-            0
-        } else {
-            weight(&message)
-        };
-        let arrivals = self.network.send(self.now, from, to, bytes);
-        let Some(first) = arrivals.first else {
-            return;
-        };
-        let first = first + self.strong.delay(self.now, to, &message);
-        let payload = if self.options.encode {
-            Payload::Encoded(wire::encode(&message).expect(codec::CODEC))
-        } else {
-            Payload::Plain(Box::new(message))
-        };
-        if let Some(second) = arrivals.second {
-            let payload = payload.clone();
-            self.queue
-                .plan(second, Event::Deliver { from, to, payload });
-        }
-        self.queue.plan(first, Event::Deliver { from, to, payload });
+        self.transmit(from, to, class, message);
     }
 
     fn reply(&mut self, node: usize, machine: &Node, request: u64, response: Response) {

@@ -322,7 +322,10 @@ impl Replica {
         if let Some(entry) = self.entries.remove(&location) {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
         }
-        let from_cache = self.cache.find(&location).map(Held::Present);
+        let from_cache = self.cache.find(&location).map(Held::Present).or_else(|| {
+            let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_));
+            (adds_versions && self.cache.knows_absence(&location)).then_some(Held::Absent)
+        });
         match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(held) if matches!(job, Job::Read) => {
@@ -442,6 +445,12 @@ impl Replica {
             && !entry.skips_cache
         {
             self.cache.insert(&location, stored);
+        } else if entry.was_read
+            && matches!(entry.durable, Held::Absent)
+            && !entry.skips_cache
+            && !location.is_hint()
+        {
+            self.cache.insert_absence(&location);
         } else {
             self.cache.remove(&location);
         }
@@ -539,6 +548,7 @@ impl Replica {
                 Waits::No
             }
             Job::Read | Job::ReadDurable => {
+                entry.was_read = true;
                 next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_pieces();
                 let done = Done::Read(entry.durable.clone());
                 self.done.push_back((caller, location.clone(), done));

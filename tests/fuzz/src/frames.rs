@@ -29,6 +29,7 @@ pub(crate) fn stream(input: &[u8]) -> Option<()> {
         match kind {
             kind::HELLO => drop(decode_body::<Hello>(&body).ok()?),
             kind::PEER_MESSAGE => drop(decode_message(&body)?),
+            kind::PEER_BATCH => drop(decode_body::<Vec<Message>>(&body).ok()?),
             kind::GOT.. => drop(encode_response(&Response::decode(kind, &body).ok()?)),
             _ => drop(decode_request(kind, &body)?),
         }

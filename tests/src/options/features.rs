@@ -74,11 +74,12 @@ impl Options {
         self
     }
 
-    /// In many runs, clients send contexts with their reads, cancel requests, or list keys.
+    /// In many runs, clients send contexts with their reads, cancel requests, send batches, or list keys.
     pub(super) fn with_client_behaviour(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0916);
         self.workload.sessions = *rng.pick(&[0, 100_000, 900_000]);
         self.workload.cancelled = *rng.pick(&[0, 0, 10_000, 200_000]);
+        self.workload.batch_max = *rng.pick(&[0, 0, 4, 24]);
         self.listing_interval = *Rng::new(self.seed, 0x091f).pick(&[None, None, Some(500 * MS)]);
         self
     }

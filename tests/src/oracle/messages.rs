@@ -12,7 +12,7 @@ use std::{
 use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{
-        Message, ReplicaState, RpcId, Verdict,
+        Class, Message, ReplicaState, RpcId, Verdict,
         fetch::Fetched,
         gc::{GcMessage, GcReadiness},
         ring::{Progress, RingMessage},
@@ -189,11 +189,18 @@ impl World {
     }
 
     /// Checks a message that a node sends, and then puts it on the network.
-    pub(crate) fn say(&mut self, from: usize, machine: &Node, to: NodeId, message: Message) {
+    pub(crate) fn say(
+        &mut self,
+        from: usize,
+        machine: &Node,
+        to: NodeId,
+        class: Class,
+        message: Message,
+    ) {
         self.check_said(from, machine, to, &message);
         let ruling = self.check_crossing(from, machine, to, &message);
         self.rule(ruling);
-        self.send(from, to, message);
+        self.send(from, to, class, message);
     }
 
     /// Checks a message that a node sends.

@@ -11,7 +11,7 @@ use crate::options::Options;
 type Knob = (&'static str, fn(&mut Options));
 
 /// All removable faults, in the order in which shrinking tries to remove them.
-const KNOBS: [Knob; 55] = [
+const KNOBS: [Knob; 56] = [
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
@@ -55,6 +55,7 @@ const KNOBS: [Knob; 55] = [
         o.limits = quorate_core::model::limits::Limits::default();
     }),
     ("huge", |o| o.workload.huge = 0),
+    ("batches", |o| o.workload.batch_max = 0),
     ("crowds", |o| o.workload.crowds = 0),
     ("forged", |o| o.workload.forged = 0),
     ("hasty", |o| o.workload.hasty = 0),

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    message::Message,
+    message::{Message, batch, wire},
     storage::{Command, Completion},
 };
 use quorate_wire::Response;
 
+use super::codec::CODEC;
 use crate::{
     clients::{
         strong::StrongOpId,
@@ -29,6 +30,8 @@ pub enum Event {
         /// The message.
         payload: Payload,
     },
+    /// The first node packs the messages that it has for the second, and sends them.
+    Pack(usize, usize),
     /// A client's request arrives.
     Request(Box<Attempt>),
     /// A client receives the answer to one of its attempts, or an error.
@@ -94,10 +97,22 @@ pub enum Event {
 /// A message in flight.
 #[derive(Clone, Debug)]
 pub enum Payload {
-    /// The message as encoded bytes.
+    /// A frame with one message or several.
     Encoded(Bytes),
     /// The message as a Rust value, when encoding is off.
     Plain(Box<Message>),
+}
+
+impl Payload {
+    /// Returns the messages, in their order.
+    pub(crate) fn into_messages(self) -> Vec<Message> {
+        match self {
+            Self::Plain(message) => vec![*message],
+            Self::Encoded(bytes) => {
+                batch::decode_frame(&wire::only_frame(&bytes).expect(CODEC)).expect(CODEC)
+            }
+        }
+    }
 }
 
 /// The action that ends an injected fault.

@@ -48,12 +48,22 @@ pub(crate) struct Peers {
     usual: BTreeMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
     asked: BTreeMap<NodeId, Instant>,
+    /// When the request was sent whose reply gave each peer's latest sample.
+    sampled: BTreeMap<NodeId, Instant>,
     probes: BTreeMap<NodeId, Probe>,
     /// How many reads may be hedged.
     pub(crate) hedging: Hedging,
 }
 
 impl Peers {
+    /// Records the reply to a request. A batch gives one sample: many equal ones would make the deviation
+    /// zero, and the next batch would be sent again if it took only a little longer.
+    pub(crate) fn record_reply(&mut self, peer: NodeId, sent: Instant, now: Instant) {
+        if self.sampled.insert(peer, sent) != Some(sent) {
+            self.record_latency(peer, now.since(sent));
+        }
+    }
+
     /// Records that a peer answered after `elapsed`.
     pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
@@ -162,6 +172,17 @@ fn nanos(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_replies_to_one_batch_leave_a_margin_in_the_timeout() {
+        let mut peers = Peers::default();
+        let peer = NodeId::new(1);
+        let took = Duration::from_millis(40);
+        for _ in 0..100 {
+            peers.record_reply(peer, Instant::START, Instant::START + took);
+        }
+        assert_eq!(peers.replica_timeout(peer, &Limits::default()), 3 * took);
+    }
 
     #[test]
     fn what_a_peer_usually_takes_is_exceeded_by_one_in_fifty() {

@@ -1,5 +1,6 @@
 //! Every message has fixed bytes and survives encoding and decoding; malformed bytes are refused.
 
+mod batches;
 mod samples;
 
 use std::{fmt::Write as _, time::Duration};

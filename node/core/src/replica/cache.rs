@@ -5,6 +5,9 @@
 //! before it confirms that a cached record is stored. The scrub and comparisons find such damage,
 //! because they read the store itself.
 //!
+//! It also notes that a read has found no record. A conditional put of a new key then reads the disk once on
+//! each replica, and not again for its write.
+//!
 //! The cache is limited by size. It evicts records with the CLOCK algorithm (Corbató, 1968), which
 //! is cheaper than strict LRU.
 
@@ -42,6 +45,8 @@ struct CachedRecord {
     stored: Option<Arc<Stored>>,
     /// The memory of `stored` when it was cached. A record grows when its index entries are computed.
     stored_bytes: usize,
+    /// True if the store had no record at the last read, and the key was not changed since.
+    is_absent: bool,
     used: bool,
 }
 
@@ -51,6 +56,7 @@ impl CachedRecord {
             key: location.key.deep_copy(),
             stored: None,
             stored_bytes: 0,
+            is_absent: false,
             used: false,
         }
     }
@@ -120,7 +126,22 @@ impl RecordCache {
 
     /// Caches a record, and replaces the previous one at that location.
     pub(super) fn insert(&mut self, location: &Location, stored: &Arc<Stored>) {
-        let stored_bytes = stored.memory_bytes();
+        self.replace(location, Some(stored));
+    }
+
+    /// Notes that the store has no record at this location.
+    pub(super) fn insert_absence(&mut self, location: &Location) {
+        self.replace(location, None);
+    }
+
+    /// True if the store is known to have no record at this location.
+    pub(super) fn knows_absence(&self, location: &Location) -> bool {
+        let entry = self.records.get(&cache_key(location));
+        entry.is_some_and(|entry| entry.is_absent && entry.is_at(location))
+    }
+
+    fn replace(&mut self, location: &Location, stored: Option<&Arc<Stored>>) {
+        let stored_bytes = stored.map_or(0, |stored| stored.memory_bytes());
         let size = size(&location.key, stored_bytes);
         if size * SHARE > self.bytes_max {
             return self.remove(location);
@@ -137,7 +158,8 @@ impl RecordCache {
         if !entry.is_at(location) {
             *entry = CachedRecord::empty(location);
         }
-        entry.stored = Some(Arc::clone(stored));
+        entry.stored = stored.cloned();
+        entry.is_absent = stored.is_none();
         entry.stored_bytes = stored_bytes;
         self.bytes += size;
         while self.bytes > self.bytes_max {
@@ -149,6 +171,7 @@ impl RecordCache {
     pub(super) fn remove(&mut self, location: &Location) {
         if let Some(entry) = self.entry_mut(location) {
             entry.stored = None;
+            entry.is_absent = false;
             let gone = std::mem::take(&mut entry.stored_bytes);
             self.bytes -= gone;
         }
@@ -187,6 +210,19 @@ mod tests {
 
     fn stored(bytes: &'static [u8]) -> Arc<Stored> {
         Arc::new(Stored::new(Record::default(), Bytes::from_static(bytes)))
+    }
+
+    #[test]
+    fn an_absence_ends_with_any_write_of_its_key_and_holds_for_no_other() {
+        let mut cache = RecordCache::new(RECORD_BYTES * SHARE + 100);
+        let mut other = location(1);
+        other.key.key = Bytes::from_static(b"other");
+        for written in [stored(b"small"), stored(&[0; 100])] {
+            cache.insert_absence(&location(1));
+            assert!(cache.knows_absence(&location(1)) && !cache.knows_absence(&other));
+            cache.insert(&location(1), &written);
+            assert!(!cache.knows_absence(&location(1)));
+        }
     }
 
     #[test]

@@ -317,6 +317,8 @@ pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) from_cache: bool,
+    /// True if a job has read the key. Only then is its absence worth caching.
+    pub(crate) was_read: bool,
     /// True if bulk work has touched the key. Its records would push those of clients out of the cache.
     pub(crate) skips_cache: bool,
     /// The jobs that have not started, by the operation that may withdraw them.
@@ -339,6 +341,7 @@ impl ActiveKey {
             loading: false,
             from_cache: true,
             skips_cache: false,
+            was_read: false,
             queue: IndexedQueue::new(),
             queued_bytes: 0,
             latest: held.clone(),
@@ -354,6 +357,7 @@ impl ActiveKey {
             loading: true,
             from_cache: false,
             skips_cache: false,
+            was_read: false,
             queued_bytes: 0,
             queue: IndexedQueue::new(),
             latest: Held::Absent,

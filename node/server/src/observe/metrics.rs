@@ -257,7 +257,7 @@ impl Metrics {
                 "Records merged with a timestamp in the future",
             ),
             cancels: counter("requests_cancelled", "Requests cancelled by clients"),
-            sent: counter("peer_messages_sent", "Messages to peers, without gossip"),
+            sent: counter("peer_messages_sent", "Frames to peers, without gossip"),
             undecodable: counter(
                 "peer_messages_unknown",
                 "Messages that could not be decoded",

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event as NodeEvent,
-    message::{Message, ReplicaState, range::RangePage, sync::TreeMessage, wire},
+    message::{Message, ReplicaState, range::RangePage, sync::TreeMessage},
     model::{gc_epoch::GcEpoch, versions::Clock},
     storage::{RecordKey, format},
 };
@@ -11,7 +11,7 @@ use quorate_core::{
 use crate::{
     clients::history::{OpIndex, index_of},
     oracle::{Broken, CheckResult, excuse_if, gc, gc::Collected},
-    world::{Event, Payload, World},
+    world::{Event, World},
 };
 
 impl World {
@@ -140,17 +140,13 @@ impl World {
     /// Checks that no message in flight carries a garbage-collected version. Skips records whose GC epoch is
     /// older, because nodes refuse those.
     fn check_messages(&self, collected: &Collected<'_>, gc_epoch: GcEpoch) -> CheckResult {
+        let mut messages: Vec<_> = self.batches.unsent().cloned().collect();
         for event in self.queue.events() {
-            let Event::Deliver { payload, .. } = event else {
-                continue;
-            };
-            let message = match payload {
-                Payload::Plain(message) => Message::clone(message),
-                Payload::Encoded(bytes) => match wire::decode(bytes) {
-                    Ok(message) => message,
-                    Err(_) => continue,
-                },
-            };
+            if let Event::Deliver { payload, .. } = event {
+                messages.extend(payload.clone().into_messages());
+            }
+        }
+        for message in messages {
             let name = &self.layout.record_keys[index_of(collected.key)];
             for record in records(&message, name, gc_epoch) {
                 let record = format::decode_with_base(name, &record);

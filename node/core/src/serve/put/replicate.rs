@@ -143,7 +143,7 @@ impl WriteOp {
         match *verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
-                    cx.peers.record_latency(from, cx.now.mono.since(copy.sent));
+                    cx.peers.record_reply(from, copy.sent, cx.now.mono);
                     self.record_ack(from, *verdict == Verdict::Durable);
                 }
             }

@@ -186,8 +186,7 @@ impl StrongReadOp {
             return self.wait();
         }
         if let Some(request) = self.states.pending_request(from) {
-            cx.peers
-                .record_latency(from, cx.now.mono.since(request.since));
+            cx.peers.record_reply(from, request.since, cx.now.mono);
         }
         let stored = match fetched.state {
             ReplicaState::Absent => None,

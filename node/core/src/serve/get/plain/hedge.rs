@@ -172,7 +172,7 @@ impl ReadOp {
     pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.since);
-            cx.peers.record_latency(node, elapsed);
+            cx.peers.record_reply(node, request.since, cx.now.mono);
             if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
                 cx.peers.record_fast_read(node, elapsed, cx.limits);
             }

@@ -1,0 +1,83 @@
+//! The keys of a batch share frames, and each keeps its own outcome.
+
+use quorate_sim::{
+    Options,
+    clients::history::OpIndex,
+    story::{Answer, Story},
+};
+use quorate_wire::{Condition, ErrorCode};
+
+const KEYS: u32 = 60;
+
+/// Returns three nodes, and an unsent conditional put for each key.
+fn begin(seed: u64) -> (Story, Vec<OpIndex>) {
+    let mut options = Options::calm(seed);
+    options.nodes = 3;
+    options.workload.keys = KEYS as usize;
+    options.workload.batch_max = KEYS as usize;
+    let mut story = Story::with(options);
+    let puts = (0..KEYS)
+        .map(|key| story.prepare(key, false, None, Condition::IfAbsent))
+        .collect();
+    (story, puts)
+}
+
+fn start(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
+    let world = &mut story.world;
+    let attempts: Vec<_> = puts
+        .iter()
+        .map(|op| world.workload.write(0, *op, &mut world.history))
+        .collect();
+    let serials = attempts.iter().map(|attempt| attempt.serial).collect();
+    world.send_batch(node, attempts);
+    serials
+}
+
+fn send(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<Answer> {
+    let serials = start(story, node, puts);
+    serials
+        .into_iter()
+        .map(|serial| story.hear(serial))
+        .collect()
+}
+
+#[test]
+fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
+    let (mut story, puts) = begin(1);
+    story.put(1, 7, None);
+    story.wait(100);
+    let before = story.world.batches.frames;
+    for (key, answer) in send(&mut story, 0, &puts).iter().enumerate() {
+        assert_eq!(answer.code(), (key == 7).then_some(ErrorCode::Conflict));
+    }
+    let frames = story.world.batches.frames - before;
+    assert!(frames <= 20, "{frames} frames; a single put takes six");
+    story.end();
+}
+
+#[test]
+fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
+    for ms in 1..5 {
+        let (mut story, puts) = begin(ms);
+        start(&mut story, 0, &puts);
+        story.wait(ms);
+        story.world.crash(0, None);
+        story.wait(3_000);
+        for (answer, put) in send(&mut story, 1, &puts).iter().zip(&puts) {
+            assert_eq!(answer.ops(), [*put]);
+        }
+        story.world.start(0);
+        story.end();
+    }
+}
+
+#[test]
+fn a_key_that_was_just_found_absent_is_written_without_another_read() {
+    let (mut story, _) = begin(2);
+    assert_eq!(story.get(0, 0, 3).ops(), []);
+    (0..3).for_each(|node| story.world.hang_reads(node));
+    let (put, answer) = story.put(0, 0, None);
+    assert_eq!(answer.ops(), [put]);
+    (0..3).for_each(|node| story.world.resume_reads(node));
+    story.end();
+}

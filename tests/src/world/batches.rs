@@ -1,0 +1,131 @@
+//! Batches: requests that arrive together, and messages that share a frame.
+//!
+//! What shares a frame is lost, doubled and delayed together. The oracles check each key and each message
+//! as if it were alone, because a batch changes no promise.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use quorate_core::message::{
+    Class, Message,
+    batch::{self, Packer},
+};
+
+use crate::{
+    clients::workload::Attempt,
+    world::{Event, Payload, World, codec::CODEC, rng::Rng, trace::weight},
+};
+
+/// How long a node gathers the messages for a peer, in nanoseconds. A server does so while it holds its lock.
+const GATHERING: u64 = 200_000;
+/// The chance per million that a client's next request is a batch.
+const BATCHES: u32 = 200_000;
+
+/// The state of a run's batches.
+#[derive(Debug)]
+pub struct Batches {
+    /// The messages that wait for their frame, by sender and receiver.
+    unsent: BTreeMap<(usize, usize), Vec<Message>>,
+    rng: Rng,
+    /// The frames that nodes have sent for the requests of clients, in a run with batches.
+    pub frames: usize,
+}
+
+impl Batches {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            unsent: BTreeMap::new(),
+            rng: Rng::new(seed, 0xba7c),
+            frames: 0,
+        }
+    }
+
+    /// Returns the messages that have left their node, and are not in the network yet.
+    pub(crate) fn unsent(&self) -> impl Iterator<Item = &Message> {
+        self.unsent.values().flatten()
+    }
+}
+
+impl World {
+    /// Begins one random operation or a batch of them, and returns how many.
+    pub(super) fn begin_operations(&mut self) -> usize {
+        let most = self.options.workload.batch_max;
+        if most == 0 || !self.batches.rng.chance(BATCHES) {
+            self.one_operation();
+            return 1;
+        }
+        let count = 1 + self.batches.rng.index(most);
+        let attempts: Vec<_> = (0..count).map(|_| self.next_attempt()).collect();
+        self.send_batch(attempts[0].target, attempts);
+        count
+    }
+
+    /// Sends requests that arrive at a node together, or not at all.
+    pub fn send_batch(&mut self, node: usize, attempts: Vec<Attempt>) {
+        let arrival = self.network.client_send(self.now);
+        for attempt in attempts {
+            let attempt = self.workload.retarget(attempt, node);
+            self.plan_request(attempt, arrival);
+        }
+    }
+
+    /// Puts a message on the network, alone or with those that follow it.
+    pub(super) fn transmit(&mut self, from: usize, to: usize, class: Class, message: Message) {
+        if class != Class::Data || self.options.workload.batch_max == 0 {
+            return self.send_frame(from, to, vec![message]);
+        }
+        let unsent = self.batches.unsent.entry((from, to)).or_default();
+        if unsent.is_empty() {
+            self.queue.plan(self.now + GATHERING, Event::Pack(from, to));
+        }
+        unsent.push(message);
+    }
+
+    pub(super) fn pack(&mut self, from: usize, to: usize) {
+        let mut packer = Packer::default();
+        for message in self.batches.unsent.remove(&(from, to)).unwrap_or_default() {
+            packer.push(message);
+        }
+        for messages in packer.into_frames() {
+            self.batches.frames += 1;
+            self.send_frame(from, to, messages);
+        }
+    }
+
+    fn send_frame(&mut self, from: usize, to: usize, messages: Vec<Message>) {
+        let bytes = if self.options.net.bandwidth == 0 {
+            0
+        } else {
+            messages.iter().map(weight).sum()
+        };
+        let arrivals = self.network.send(self.now, from, to, bytes);
+        let Some(first) = arrivals.first else {
+            return;
+        };
+        if let Some(second) = arrivals.second {
+            self.plan_delivery(second, from, to, messages.clone());
+        }
+        // A delay that aims at strong keys must not hit the others in their frame.
+        let mut punctual = Vec::new();
+        for message in messages {
+            match self.strong.delay(self.now, to, &message) {
+                0 => punctual.push(message),
+                delay => self.plan_delivery(first + delay, from, to, vec![message]),
+            }
+        }
+        self.plan_delivery(first, from, to, punctual);
+    }
+
+    fn plan_delivery(&mut self, at: u64, from: usize, to: usize, mut messages: Vec<Message>) {
+        let payload = match messages.len() {
+            0 => return,
+            1 if !self.options.encode => Payload::Plain(Box::new(messages.remove(0))),
+            _ => {
+                let mut frame = BytesMut::new();
+                batch::append(&messages, &mut frame).expect(CODEC);
+                Payload::Encoded(frame.freeze())
+            }
+        };
+        self.queue.plan(at, Event::Deliver { from, to, payload });
+    }
+}
