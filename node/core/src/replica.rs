@@ -69,7 +69,6 @@ use crate::{
         format::Record,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
-        scan::Occupancy,
         trie::Depth,
     },
 };
@@ -111,8 +110,6 @@ pub(crate) struct Replica {
     entries: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
-    /// Where each bucket may have records.
-    pub(crate) occupancy: Occupancy,
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
     /// so they must become duplicates when they leave the list of their shard.
     unanswered: BTreeMap<Dot, Answer>,
@@ -163,7 +160,6 @@ impl Replica {
             entries: BTreeMap::new(),
             cache: RecordCache::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits),
-            occupancy: Occupancy::default(),
             unanswered: BTreeMap::new(),
             counter_listed: limits.counter_listed,
             counter_shards_max: limits.counter_shards_max,
@@ -579,7 +575,7 @@ impl Replica {
                 if !next.changed {
                     self.remove(tickets, entry, location);
                 }
-                Waits::No
+                Waits::ForPendingWrites
             }
             Job::Gc(agreed) => {
                 self.collect_garbage(tickets, entry, location, caller, agreed);

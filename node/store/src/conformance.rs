@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use quorate_core::{
     model::versions::{Context, Coordinated, Minter, OpId, VersionWrite, coordinate},
     storage::{
-        Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
+        BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
         format::{self, Record},
         pieces,
     },
@@ -382,7 +382,18 @@ fn any_table() -> impl Strategy<Value = Table> {
     prop_oneof![6 => Just(Objects), 1 => Just(Meta), 1 => Just(Hints), 6 => Just(Trees)]
 }
 
+fn any_bucket() -> impl Strategy<Value = BucketId> {
+    prop_oneof![0..3_u64, Just(u64::MAX)].prop_map(BucketId)
+}
+
 fn any_key() -> impl Strategy<Value = Bytes> {
+    let record = (0..4_u64, any_bucket(), any_short_key()).prop_map(|(token, bucket, key)| {
+        RecordKey::new(token << 62, bucket, key.slice(1..)).store_key()
+    });
+    prop_oneof![any_short_key(), record]
+}
+
+fn any_short_key() -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(
         prop_oneof![Just(0u8), Just(1), Just(0xfe), Just(0xff)],
         1..3,
@@ -401,8 +412,11 @@ fn any_write() -> impl Strategy<Value = Write> {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let end = prop_oneof![Just(Bytes::new()), any_key()];
-    let bounds = (any_key(), end, 0..9usize, 0..60usize, any::<bool>());
-    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse)| Bounds {
+    let start = prop_oneof![Just(Bytes::new()), any_key()];
+    let only = proptest::option::weighted(0.3, any_bucket());
+    let bounds = (start, end, 0..9usize, 0..200usize, any::<bool>(), only);
+    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse, only)| Bounds {
+        only,
         reverse,
         ..Bounds::new(start, end, items_max, bytes_max)
     });

@@ -1,7 +1,7 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate store 2"; checked before anything else is read
+//! DIR/FORMAT             "quorate store 3"; checked before anything else is read
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
@@ -25,7 +25,7 @@ use std::{
 };
 
 /// The format of data directories that this version reads and writes.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 const FORMAT_PREFIX: &str = "quorate store ";
 /// How the names in a data directory begin.
@@ -270,14 +270,14 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 3\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 4\n").unwrap();
         let error = Directory::open(dir.path()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 3, .. }),
+            matches!(error, OpenError::Newer { found: 4, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 3\n");
+        assert_eq!(left, "quorate store 4\n");
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Directory::open(dir.path()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(marker, "quorate store 2\n");
+        assert_eq!(marker, "quorate store 3\n");
     }
 
     #[test]

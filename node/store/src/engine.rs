@@ -6,10 +6,7 @@
 
 use bytes::Bytes;
 pub use quorate_core::storage::Bounds;
-use quorate_core::{
-    model::key::successor,
-    storage::{Table, Unreadable, Write},
-};
+use quorate_core::storage::{Table, Unreadable, Write};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
@@ -50,69 +47,57 @@ pub struct Page {
     pub more: bool,
 }
 
-/// A scan for one bucket jumps after it has passed this many bytes of other buckets, counting 256 more for
-/// each record. A jump costs about as much.
-const JUMP_AFTER_BYTES: usize = 4 << 10;
-
-/// Carries out a scan for an engine.
-///
-/// `range` returns the entries between two keys in ascending order, with the size of each value. `load`
-/// returns the whole value of an entry, or `None` if it has been deleted since.
-pub(crate) fn scan<V, E, I: DoubleEndedIterator<Item = Result<(Bytes, V, usize), E>>>(
+/// Takes the items of one page from `entries`, which are in the order of the scan. `size` returns the bytes
+/// of an item. The flag is true if the page has ended at a limit, or before an error.
+pub(crate) fn fill_page<V, T, E>(
     bounds: &Bounds,
-    range: impl Fn(&Bytes, &Bytes) -> I,
-    load: impl Fn(&Bytes, V) -> Result<Option<Bytes>, E>,
-) -> Result<Page, E> {
-    let mut page = Page::default();
+    entries: impl Iterator<Item = Result<V, E>>,
+    load: impl Fn(V) -> Result<Option<T>, E>,
+    size: impl Fn(&T) -> usize,
+) -> Result<(Vec<T>, bool), E> {
+    let mut items = Vec::new();
     let mut bytes = 0;
-    let jump = |from: &Bytes| match &bounds.only {
-        Some(only) => only.next(from),
-        None => Some(from.clone()),
-    };
-    let open = |from: &Bytes| {
-        let start = jump(from).filter(|start| bounds.end.is_empty() || *start < bounds.end)?;
-        Some(range(&start, &bounds.end))
-    };
-    let mut entries = open(&bounds.start).filter(|_| bounds.items_max > 0);
-    let mut passed = 0;
-    while let Some(open_entries) = &mut entries
-        && let Some(entry) = if bounds.reverse {
-            open_entries.next_back()
-        } else {
-            open_entries.next()
+    for entry in entries {
+        if bounds.items_max <= items.len() || (bounds.bytes_max <= bytes && !items.is_empty()) {
+            return Ok((items, true));
         }
-    {
-        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
-            page.more = true;
-            break;
-        }
-        let item = entry.and_then(|(key, value, size)| {
-            if bounds.only.as_ref().is_none_or(|only| only.wants(&key)) {
-                passed = 0;
-                return Ok(load(&key, value)?.map(|value| (key, value)));
-            }
-            passed += size + 256;
-            if passed < JUMP_AFTER_BYTES {
-                return Ok(None);
-            }
-            entries = open(&successor(&key));
-            passed = 0;
-            Ok(Some((key, Bytes::new())))
-        });
-        match item {
-            Ok(Some((key, value))) => {
-                bytes += key.len() + value.len();
-                page.items.push((key, value));
+        match entry.and_then(&load) {
+            Ok(Some(item)) => {
+                bytes += size(&item);
+                items.push(item);
             }
             Ok(None) => {}
-            Err(error) if page.items.is_empty() => return Err(error),
-            Err(_) => {
-                page.more = true;
-                break;
-            }
+            Err(error) if items.is_empty() => return Err(error),
+            Err(_) => return Ok((items, true)),
         }
     }
-    Ok(page)
+    Ok((items, false))
+}
+
+/// Like [`fill_page`], for whole values. `load` returns `None` for an entry that has been deleted since.
+pub(crate) fn load_page<V, E>(
+    bounds: &Bounds,
+    entries: impl Iterator<Item = Result<V, E>>,
+    load: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
+) -> Result<Page, E> {
+    let (items, more) = fill_page(bounds, entries, load, |(key, value)| {
+        key.len() + value.len()
+    })?;
+    Ok(Page { items, more })
+}
+
+/// Returns ascending entries in the order of a scan.
+pub(crate) fn in_order<I: DoubleEndedIterator>(
+    mut entries: I,
+    reverse: bool,
+) -> impl Iterator<Item = I::Item> {
+    std::iter::from_fn(move || {
+        if reverse {
+            entries.next_back()
+        } else {
+            entries.next()
+        }
+    })
 }
 
 /// Why a commit failed.

@@ -1,7 +1,7 @@
 //! The engine of real nodes: fjall, an LSM tree with a journal, in one directory per node.
 //!
 //! The observed behaviour of fjall determines how it is used:
-//! - There is one keyspace; a table is a one-byte prefix of the key. An idle keyspace would keep
+//! - There is one keyspace; a table is a one-byte prefix of the key (`layout`). An idle keyspace would keep
 //!   every journal alive, and each keyspace has its own memtables. Compaction is leveled, and
 //!   values are not stored separately.
 //! - There is one writer. A commit is one batch with one `fdatasync`. Other threads read through a
@@ -20,10 +20,12 @@
 //! finds the damage, commits wait for that. The maintenance thread also gives back the space of dead values
 //! (`space`).
 
+mod buckets;
 #[cfg(test)]
 mod damage;
 mod database;
 mod draft;
+mod layout;
 mod maintenance;
 mod maintenance_queue;
 mod markers;
@@ -243,6 +245,7 @@ impl Engine for FjallEngine {
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
         self.write(|writer| {
             writer.check_space(writes)?;
+            writer.keep_pace_with_compactions(writes)?;
             writer.replace_full_memtable()?;
             writer.commit(writes, persist)
         })

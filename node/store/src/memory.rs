@@ -18,7 +18,7 @@ use quorate_core::storage::{
     DATA_LOSS_KEY, Table, Unreadable, Write,
     gap::{GAP_PREFIX, Gap},
     pieces,
-    scan::token_of,
+    scan::{bucket_of, token_of},
 };
 use rand::Rng;
 
@@ -264,7 +264,9 @@ impl MemoryEngine {
     /// Deletes the records in a range of tokens, and records the range as lost in the `Meta` table, as the
     /// real engine does with a damaged block.
     pub fn lose_block(&mut self, gap: Gap) {
-        let is_lost = |key: &&Bytes| gap.overlaps(token_of(key), token_of(key));
+        let is_lost = |key: &&Bytes| {
+            gap.overlaps(token_of(key), token_of(key)) && gap.affects(bucket_of(key))
+        };
         let lost = self
             .image
             .table(Table::Objects)
@@ -392,25 +394,26 @@ impl Engine for MemoryEngine {
     }
 
     fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        let range = |start: &Bytes, end: &Bytes| {
-            let end = Some(end.clone()).filter(|end| !end.is_empty());
-            let range = (
-                Bound::Included(start.clone()),
-                end.map_or(Bound::Unbounded, Bound::Excluded),
-            );
-            self.image
-                .table(table)
-                .range(range)
-                .map(move |(key, value)| {
-                    if self.image.is_unreadable(table, key) {
-                        let reason = "simulated damage".into();
-                        return Err(Unreadable { reason });
-                    }
-                    Ok((key.clone(), value, value.len()))
-                })
-        };
-        engine::scan(bounds, range, |key, value| {
-            Ok(Some(self.image.with_pieces(table, key, value)))
+        if bounds.is_empty() || bounds.items_max == 0 {
+            return Ok(Page::default());
+        }
+        let end = Some(bounds.end.clone()).filter(|end| !end.is_empty());
+        let range = (
+            Bound::Included(bounds.start.clone()),
+            end.map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        let entries = engine::in_order(self.image.table(table).range(range), bounds.reverse);
+        let wanted =
+            entries.filter(|(key, _)| table != Table::Objects || bounds.has_bucket_of(key));
+        engine::load_page(bounds, wanted.map(Ok), |(key, value)| {
+            if self.image.is_unreadable(table, key) {
+                let reason = "simulated damage".into();
+                return Err(Unreadable { reason });
+            }
+            Ok(Some((
+                key.clone(),
+                self.image.with_pieces(table, key, value),
+            )))
         })
     }
 

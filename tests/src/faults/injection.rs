@@ -11,7 +11,7 @@ use quorate_core::storage::{
         META_IDENTITY_KEY,
         table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
     },
-    scan::token_of,
+    scan::{bucket_of, token_of},
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
 use quorate_store::memory::{Image, Rot};
@@ -542,11 +542,14 @@ impl World {
 
     /// Destroys the disk block that holds a node's record of this key. No other record is lost.
     pub fn lose_block(&mut self, node: usize, key: u32) {
-        let token = token_of(&self.layout.store_keys[index_of(key)]);
+        let stored = &self.layout.store_keys[index_of(key)];
+        let token = token_of(stored);
         let process = &mut self.processes[node];
         process.disk.lose_block(Gap {
             first: token,
             last: token,
+            // A block of pieces has all buckets.
+            bucket: key.is_multiple_of(2).then(|| bucket_of(stored)),
         });
         if let Some(machine) = &mut process.machine {
             machine.handle_gaps(process.disk.gaps());

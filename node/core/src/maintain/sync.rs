@@ -6,6 +6,7 @@
 //! Not decided here: hints, read repair, and the repair of unreadable records.
 
 pub(crate) mod anti_entropy;
+mod drops;
 pub(crate) mod lags;
 pub mod merkle;
 pub(crate) mod scrub;

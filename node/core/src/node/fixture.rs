@@ -48,7 +48,7 @@ use crate::{
     node::{Node, Options, StoredRing},
     runtime::context::Shared,
     storage::{
-        Command, Completion, RecordKey, Table, Write,
+        BucketId, Command, Completion, RecordKey, Table, Write,
         format::{self, Record},
         identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
@@ -56,6 +56,7 @@ use crate::{
         },
         pieces,
         quarantine::QUARANTINE_PREFIX,
+        scan::bucket_of,
     },
 };
 
@@ -77,6 +78,8 @@ pub(crate) struct Fixture {
     held: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
+    /// How many records of each bucket the scans have returned.
+    pub(crate) scanned: BTreeMap<BucketId, usize>,
     /// True if `hold_disk` withholds the completions of reads as well.
     pub(crate) holds_reads: bool,
     /// Peers that are down, and answer nothing.
@@ -191,6 +194,7 @@ impl Fixture {
             held: None,
             is_disk_full: false,
             holds_reads: false,
+            scanned: BTreeMap::new(),
             down: BTreeSet::new(),
             returns: 0,
             events: Vec::new(),
@@ -504,13 +508,14 @@ impl Fixture {
                 table,
                 bounds,
             } => {
-                let end = bounds.end;
+                let end = bounds.end.clone();
                 let items_max = bounds.items_max;
                 let bytes_max = bounds.bytes_max;
-                let from = self.disk.range((table, bounds.start)..);
+                let from = self.disk.range((table, bounds.start.clone())..);
                 let within = from
                     .take_while(|((at, key), _)| *at == table && (end.is_empty() || *key < end));
                 let mut keys: Vec<_> = within.map(|((_, key), _)| key).collect();
+                keys.retain(|key| bounds.has_bucket_of(key));
                 if bounds.reverse {
                     keys.reverse();
                 }
@@ -528,6 +533,9 @@ impl Fixture {
                 let count = fit.count();
                 let more = count < items.len();
                 items.truncate(count);
+                for (key, _) in items.iter().filter(|_| table == Table::Objects) {
+                    *self.scanned.entry(bucket_of(key)).or_default() += 1;
+                }
                 let done = Completion::Scanned {
                     ticket,
                     items: Ok(items),

@@ -15,7 +15,7 @@ use super::{
     location::Location,
     slice::WriteKind,
 };
-use crate::storage::{RecordKey, Ticket, Write, pieces};
+use crate::storage::{BucketId, RecordKey, Ticket, Write, pieces};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
@@ -50,7 +50,6 @@ impl Replica {
             self.damages.on_recovered(location);
         }
         if !location.is_hint() {
-            self.occupancy.insert(&location.key);
             *self
                 .writing
                 .entry(self.depth.leaf_of(location.key.token))
@@ -120,6 +119,13 @@ impl Replica {
                     pending: &entry.writes[..at],
                 }
             })
+    }
+
+    /// True if a record of this bucket has a job or a write in progress. It visits all active keys.
+    pub(crate) fn has_jobs_in(&self, bucket: BucketId) -> bool {
+        self.entries
+            .keys()
+            .any(|location| location.key.bucket == bucket && !location.is_hint())
     }
 
     /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.

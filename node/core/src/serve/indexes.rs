@@ -185,7 +185,7 @@ impl Indexes {
         match &self.step {
             Some(Step::Read(..)) if is_blocked => Maintenance::Wait(BACKOFF),
             Some(Step::Read(build, from)) => {
-                let only = Some(cx.replica.occupancy.filter_for_bucket(build.bucket));
+                let only = Some(build.bucket);
                 Maintenance::Scan(
                     Table::Objects,
                     Bounds {

@@ -9,7 +9,10 @@
 
 use bytes::Bytes;
 
-use super::{Table, Unreadable, Write, scan::token_of};
+use super::{
+    BucketId, Table, Unreadable, Write,
+    scan::{bucket_of, token_of},
+};
 
 /// Key prefix in [`Table::Meta`] of the entries that record gaps: token ranges with lost records.
 pub const GAP_PREFIX: &[u8] = b"gap/";
@@ -21,6 +24,8 @@ pub struct Gap {
     pub first: u64,
     /// The last token, included.
     pub last: u64,
+    /// The only bucket that has lost records, if known. One block of a small bucket spans many tokens.
+    pub bucket: Option<BucketId>,
 }
 
 /// A way in which records leave the store without a write of the replica.
@@ -33,13 +38,35 @@ pub(crate) enum Loss {
 }
 
 impl Gap {
+    /// Returns the gap of all buckets in the token range `first..=last`.
+    #[must_use]
+    pub const fn new(first: u64, last: u64) -> Self {
+        Self {
+            first,
+            last,
+            bucket: None,
+        }
+    }
+
+    /// True if this bucket may have lost records.
+    #[must_use]
+    pub fn affects(self, bucket: BucketId) -> bool {
+        self.bucket.is_none_or(|only| only == bucket)
+    }
+
     /// Parses a key of the `Meta` table. Returns `None` if the key does not describe a gap.
     #[must_use]
     pub fn parse(key: &[u8]) -> Option<Self> {
-        let (first, last) = key.strip_prefix(GAP_PREFIX)?.split_first_chunk()?;
+        let (first, rest) = key.strip_prefix(GAP_PREFIX)?.split_first_chunk()?;
+        let (last, rest) = rest.split_first_chunk()?;
+        let bucket = match rest {
+            [] => None,
+            id => Some(BucketId(u64::from_be_bytes(id.try_into().ok()?))),
+        };
         Some(Self {
             first: u64::from_be_bytes(*first),
-            last: u64::from_be_bytes(last.try_into().ok()?),
+            last: u64::from_be_bytes(*last),
+            bucket,
         })
     }
 
@@ -70,7 +97,7 @@ impl Gap {
     /// If the key's token lies in this range of lost records.
     pub fn check_absent(self, object_key: &[u8]) -> Result<(), Unreadable> {
         let token = token_of(object_key);
-        if self.overlaps(token, token) {
+        if self.overlaps(token, token) && self.affects(bucket_of(object_key)) {
             let reason = "the record may have been in a damaged block".to_owned();
             return Err(Unreadable { reason });
         }
@@ -86,7 +113,9 @@ impl Gap {
     fn key(self) -> Bytes {
         let first = self.first.to_be_bytes();
         let last = self.last.to_be_bytes();
-        [GAP_PREFIX, &first, &last].concat().into()
+        let mut key = [GAP_PREFIX, &first, &last].concat();
+        key.extend(self.bucket.iter().flat_map(|bucket| bucket.0.to_be_bytes()));
+        key.into()
     }
 }
 
@@ -95,7 +124,7 @@ mod tests {
     use super::*;
     use crate::storage::RecordKey;
 
-    const GAP: Gap = Gap { first: 2, last: 4 };
+    const GAP: Gap = Gap::new(2, 4);
 
     #[test]
     fn a_gap_has_these_bytes() {
@@ -103,6 +132,21 @@ mod tests {
         assert_eq!(&GAP.open().key()[..], golden);
         assert_eq!(Gap::parse(golden), Some(GAP));
         assert_eq!(Gap::parse(&golden[..19]), None);
+    }
+
+    #[test]
+    fn a_gap_of_one_bucket_leaves_the_others_alone() {
+        let gap = Gap {
+            bucket: Some(BucketId(7)),
+            ..GAP
+        };
+        assert_eq!(gap.key()[20..], [0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(Gap::parse(&gap.key()), Some(gap));
+        let key = |id| RecordKey::new(3, BucketId(id), "k".into()).store_key();
+        assert_eq!(
+            [7, 8].map(|id| gap.check_absent(&key(id)).is_ok()),
+            [false, true]
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Says which part of a table a scan reads.
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::RangeInclusive, sync::Arc};
+use std::{cmp::Ordering, ops::RangeInclusive};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -104,9 +104,8 @@ pub struct Bounds {
     pub bytes_max: usize,
     /// True to read from the end of the range downwards.
     pub reverse: bool,
-    /// Lets an ascending scan of records pass over other buckets. It may still return some of their keys,
-    /// without values, to show how far it has come.
-    pub only: Option<BucketFilter>,
+    /// Restricts a scan of records to one bucket. The store then reads no others.
+    pub only: Option<BucketId>,
     /// True if a client waits for this scan, and it is short.
     pub is_urgent: bool,
     /// Lets the engine stop after about this many of its own markers for deleted keys. The last item may then
@@ -138,103 +137,10 @@ impl Bounds {
     pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && self.end <= self.start
     }
-}
 
-/// How many leading bits of a token name its *stretch*.
-const STRETCH_BITS: u32 = 16;
-
-/// A bitmap with a bit for each stretch of the token space.
-type Stretches = [u64; (1 << STRETCH_BITS) / 64];
-
-const fn token_bitmap_index(token: u64) -> usize {
-    (token >> (64 - STRETCH_BITS)) as usize
-}
-
-/// Knows in which stretches of the token space each bucket may have records on this node.
-///
-/// Records lie in the order of their tokens, so those of all buckets are mixed. This map lets a scan of a
-/// small bucket jump. It lives in memory: writes fill it, and after a start the first pass of the scrub.
-#[derive(Debug, Default)]
-pub(crate) struct Occupancy {
-    buckets: BTreeMap<BucketId, Arc<Stretches>>,
-    /// All records in the stretches below this one are in the map.
-    known: usize,
-}
-
-impl Occupancy {
-    /// Adds a record that is stored, or may be soon.
-    pub(crate) fn insert(&mut self, key: &RecordKey) {
-        let stretch = token_bitmap_index(key.token);
-        let word = stretch / 64;
-        let bit = 1 << (stretch % 64);
-        let none = || Arc::new([0; _]);
-        let stretches = self.buckets.entry(key.bucket).or_insert_with(none);
-        if stretches[word] & bit == 0 {
-            Arc::make_mut(stretches)[word] |= bit;
-        }
-    }
-
-    /// Records that a scan has shown all records with tokens below `end` to [`insert`](Self::insert). `None`
-    /// stands for the end of the token space.
-    pub(crate) fn mark_scanned_below(&mut self, end: Option<u64>) {
-        self.known = self
-            .known
-            .max(end.map_or(1 << STRETCH_BITS, token_bitmap_index));
-    }
-
-    /// Forgets the buckets that `is_dropped`.
-    pub(crate) fn forget_buckets(&mut self, is_dropped: impl Fn(BucketId) -> bool) {
-        self.buckets.retain(|bucket, _| !is_dropped(*bucket));
-    }
-
-    /// Returns the filter for a scan of the records that a bucket has now.
-    pub(crate) fn filter_for_bucket(&self, bucket: BucketId) -> BucketFilter {
-        BucketFilter {
-            bucket,
-            stretches: self.buckets.get(&bucket).cloned(),
-            known: self.known,
-        }
-    }
-}
-
-/// The bucket whose records a scan is for, and where they may be.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BucketFilter {
-    bucket: BucketId,
-    stretches: Option<Arc<Stretches>>,
-    known: usize,
-}
-
-impl BucketFilter {
-    /// Returns the filter for a bucket whose records may be anywhere.
-    #[must_use]
-    pub const fn anywhere(bucket: BucketId) -> Self {
-        Self {
-            bucket,
-            stretches: None,
-            known: 0,
-        }
-    }
-
-    /// True if this is the store key of one of the bucket's records.
-    #[must_use]
-    pub fn wants(&self, store_key: &[u8]) -> bool {
-        store_key.get(8..16) == Some(&self.bucket.0.to_be_bytes())
-    }
-
-    /// Returns the lowest store key from `from` on at which the bucket may have a record, if there is one.
-    #[must_use]
-    pub fn next(&self, from: &Bytes) -> Option<Bytes> {
-        let key = RecordKey::parse(from).unwrap_or(RecordKey::first(0));
-        let token = key.token.checked_add((key.bucket > self.bucket).into())?;
-        let may_hold = |stretch: &usize| {
-            let is_set = |bits: &Arc<Stretches>| bits[stretch / 64] >> (stretch % 64) & 1 == 1;
-            self.known <= *stretch || self.stretches.as_ref().is_some_and(is_set)
-        };
-        let stretch = (token_bitmap_index(token)..1 << STRETCH_BITS).find(may_hold)?;
-        let token = token.max((stretch as u64) << (64 - STRETCH_BITS));
-        let first = RecordKey::new(token, self.bucket, Bytes::new()).store_key();
-        Some(first.max(from.clone()))
+    /// True if the scan includes the bucket of this key of the `Objects` table.
+    pub fn has_bucket_of(&self, object_key: &[u8]) -> bool {
+        self.only.is_none_or(|only| only == bucket_of(object_key))
     }
 }
 
@@ -249,44 +155,8 @@ pub fn token_of(object_key: &[u8]) -> u64 {
     u64::from_be_bytes(token)
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn a_jump_passes_no_record_of_the_bucket(
-            records in prop::collection::btree_set((0..6_u64, 0..3_u64, 0..3_u64), 0..12),
-            known in 0..7_u64,
-        ) {
-            let key = |&(stretch, low, bucket): &(u64, u64, u64)| {
-                RecordKey::new(stretch << 48 | low, BucketId(bucket), "k".into())
-            };
-            let mut occupancy = Occupancy::default();
-            for record in records.iter().filter(|record| record.0 < known) {
-                occupancy.insert(&key(record));
-            }
-            occupancy.mark_scanned_below(Some(known << 48));
-            let only = occupancy.filter_for_bucket(BucketId(1));
-            let keys: Vec<Bytes> = records.iter().map(|record| key(record).store_key()).collect();
-            for (at, from) in keys.iter().enumerate() {
-                let next = only.next(from).unwrap();
-                prop_assert!(*from <= next);
-                prop_assert!(keys[at..].iter().all(|key| next <= *key || !only.wants(key)));
-            }
-        }
-    }
-
-    #[test]
-    fn a_small_bucket_is_found_by_jumps() {
-        let mut occupancy = Occupancy::default();
-        let record = RecordKey::new(7 << 60, BucketId(1), Bytes::new());
-        occupancy.insert(&record);
-        occupancy.mark_scanned_below(None);
-        let only = occupancy.filter_for_bucket(BucketId(1));
-        assert_eq!(only.next(&Bytes::new()), Some(record.store_key()));
-        assert_eq!(only.next(&RecordKey::first(8 << 60).store_key()), None);
-    }
+/// Returns the bucket in a key of the `Objects` table.
+#[must_use]
+pub fn bucket_of(object_key: &[u8]) -> BucketId {
+    BucketId(token_of(object_key.get(8..).unwrap_or_default()))
 }

@@ -20,7 +20,7 @@ use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{database::prefixed, *};
+use super::{layout::engine_key, *};
 use crate::journal::{self, Keys};
 
 type Acknowledged = BTreeMap<u32, u32>;
@@ -357,7 +357,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
 #[test]
 fn the_audit_understands_what_the_engine_writes() {
     let (dir, engine, _) = populated(true);
-    let skip = prefixed(Table::Meta as u8, DATA_LOSS_KEY);
+    let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
     let keys = Keys {
         sequence: &SEQUENCE_KEY,
         skip: &skip,

@@ -7,9 +7,14 @@ use std::{
     sync::Arc,
 };
 
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, compaction::Leveled};
+use fjall::{
+    CompressionType, Database, Keyspace, KeyspaceCreateOptions,
+    compaction::Leveled,
+    config::{CompressionPolicy, PartitioningPolicy},
+};
 use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
+use super::layout::engine_key;
 use crate::journal::{self, Audit, Keys};
 
 /// The key that stores the number of the last commit. No table has this prefix.
@@ -24,8 +29,6 @@ pub(super) const WORKERS: usize = 4;
 /// How many memtables are flushed to disk before they are compacted together. With fjall's default of
 /// four, our small memtables would cause twice as many rewrites of the first level.
 const MEMTABLES_PER_COMPACTION: u8 = 8;
-/// The target size of a compacted SSTable. The first level holds `MEMTABLES_PER_COMPACTION` of them.
-pub(super) const TABLE_BYTES: u64 = 32 * MIB;
 
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +38,9 @@ pub struct FjallOptions {
     /// The size at which a memtable is written to disk. 16 MiB. Two are in memory at once, and each
     /// running compaction may keep two more.
     pub memtable_bytes_max: u64,
+    /// The target size of a compacted SSTable; the first level holds eight. A store keeps the size with which
+    /// it was created. The default is 32 MiB.
+    pub table_bytes: u64,
     /// The maximum size of all journals together, which also bounds the time to reopen. The default is
     /// 256 MiB.
     pub journal_bytes_max: u64,
@@ -56,6 +62,7 @@ impl Default for FjallOptions {
         Self {
             cache_bytes: 48 * MIB,
             memtable_bytes_max: 16 * MIB,
+            table_bytes: 32 * MIB,
             journal_bytes_max: 256 * MIB,
             disk_reserve_bytes: 512 * MIB,
             disk_low_bytes: 1024 * MIB,
@@ -82,10 +89,18 @@ pub(super) fn open(
         let keyspace = db.keyspace("quorate", || {
             let compaction = Leveled::default()
                 .with_l0_threshold(MEMTABLES_PER_COMPACTION)
-                .with_table_target_size(TABLE_BYTES);
+                .with_table_target_size(options.table_bytes);
             // fjall would keep this size for ever, so the writer replaces full memtables itself.
             KeyspaceCreateOptions::default()
                 .max_memtable_size(u64::MAX)
+                // A table keeps its format when it moves down, so all levels but 0 have the same. A read
+                // that misses the cache then loads one part of an index or filter, not all of it.
+                .data_block_compression_policy(CompressionPolicy::new([
+                    CompressionType::None,
+                    CompressionType::Lz4,
+                ]))
+                .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+                .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .compaction_strategy(Arc::new(compaction))
         })?;
         Ok((db, keyspace))
@@ -95,7 +110,7 @@ pub(super) fn open(
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
-    let skip = prefixed(Table::Meta as u8, DATA_LOSS_KEY);
+    let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
     let keys = Keys {
         sequence: &SEQUENCE_KEY,
         skip: &skip,
@@ -118,12 +133,4 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
         );
     }
     !matches!(error, fjall::Error::Locked)
-}
-
-/// Returns the key under which fjall stores `key`: the table's one-byte prefix, then the key.
-pub(super) fn prefixed(prefix: u8, key: &[u8]) -> Vec<u8> {
-    let mut prefixed = Vec::with_capacity(1 + key.len());
-    prefixed.push(prefix);
-    prefixed.extend_from_slice(key);
-    prefixed
 }

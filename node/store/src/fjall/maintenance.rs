@@ -35,9 +35,8 @@ const LOW_LOOK_PAUSE: Duration = Duration::from_secs(2);
 const LOOK_PAUSE_MAX: Duration = Duration::from_mins(2);
 /// One measurement of reclaimable space reads at most this many SSTables.
 const SAMPLE_TABLES: usize = 16;
-/// How many measurements of reclaimable space follow a write. A single sample may miss the SSTables with
-/// overwritten or deleted values.
-const LOOKS: u8 = 4;
+/// At least this many measurements of reclaimable space follow a write, and enough to sample every SSTable.
+const LOOKS: usize = 4;
 /// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
 const REQUESTED_PARTS: u64 = 200;
 
@@ -86,7 +85,7 @@ struct Maintenance {
     /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
     calm_until: Instant,
-    looks_left: u8,
+    looks_left: usize,
     turn: usize,
     /// How many bytes the writer had committed when reclaimable space was last measured.
     written_bytes: u64,
@@ -145,7 +144,10 @@ impl Maintenance {
     /// Runs the compaction that an operator has requested.
     fn compact(&self, wished: u64) {
         let failure = loop {
-            let failure = self.space().reclaim(REQUESTED_PARTS).err();
+            let usages = self.space().measure(usize::MAX, 0);
+            let failure = usages
+                .and_then(|usages| self.space().reclaim(usages, REQUESTED_PARTS))
+                .err();
             // The compaction reads every table, so it may be the first to meet a damaged one.
             let is_damage = failure
                 .as_ref()
@@ -180,10 +182,11 @@ impl Maintenance {
         let options = writer.options;
         let written = writer.written_bytes - self.written_bytes;
         self.written_bytes = writer.written_bytes;
+        let tables: usize = writer.reader.tables_by_level().iter().sum();
         drop(writer);
         self.space().release()?;
         self.looks_left = if written > 0 {
-            LOOKS
+            LOOKS.max(tables.div_ceil(SAMPLE_TABLES))
         } else {
             self.looks_left.saturating_sub(1)
         };
@@ -206,8 +209,18 @@ impl Maintenance {
         };
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
-        if dead >= least && dead >= bytes / parts {
-            self.space().reclaim(parts * 2)?;
+        // A dropped bucket fills whole SSTables, however small a part of the store it is.
+        let mostly_dead = usages
+            .iter()
+            .filter(|usage| usage.dead_bytes > usage.bytes / 2);
+        let cheap: u64 = mostly_dead.map(|usage| usage.dead_bytes).sum();
+        if cheap >= least || (dead >= least && dead >= bytes / parts) {
+            self.space().reclaim(usages, parts * 2)?;
+            // The next sample probably has as much.
+            self.looks_left = self.looks_left.max(LOOKS);
+            self.calm_until = self
+                .calm_until
+                .min(Instant::now() + LOOK_PAUSE.max(began.elapsed() * 4));
             let mib = self.writer.lock().reader.disk_bytes() / MIB;
             tracing::info!(mib, "the store is compacted");
         }

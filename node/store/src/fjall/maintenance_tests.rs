@@ -342,3 +342,64 @@ fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
     });
     assert!(waits.unwrap().iter().all(|have_ended| have_ended()));
 }
+
+fn put_in(bucket: u64, token: u64) -> Write {
+    Write::Put {
+        table: Table::Objects,
+        key: RecordKey::new(token, BucketId(bucket), "key".into()).store_key(),
+        value: value(token, bucket),
+    }
+}
+
+#[test]
+fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    engine
+        .reader
+        .maintenance_queue
+        .change(|state| state.stop = true);
+    let writes: Vec<_> = (0..30).map(|token| put_in(1 + token % 3, token)).collect();
+    let table = table_of(&mut engine, &writes);
+    damage(&table, &value(16, 2)[..32]);
+    for (only, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
+        let bounds = Bounds {
+            only: Some(BucketId(only)),
+            reverse,
+            ..Bounds::everything()
+        };
+        let page = engine.scan(Table::Objects, &bounds).unwrap();
+        assert_eq!((page.items.len(), page.more), (10, false));
+    }
+    let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
+    assert!(page.more && page.items.len() <= 16);
+    assert!(
+        page.items
+            .iter()
+            .zip(&writes)
+            .all(|((key, _), write)| key == write.key())
+    );
+}
+
+#[test]
+fn commits_go_on_if_the_engine_starts_no_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    engine
+        .reader
+        .maintenance_queue
+        .change(|state| state.stop = true);
+    engine.writer.lock().reopen(0, || Ok(())).unwrap();
+    let keyspace = engine.reader.read(Keyspace::clone).unwrap();
+    for version in 0..40 {
+        engine
+            .commit(&versions(0..1, version), Persist::Later)
+            .unwrap();
+        keyspace.tree.flush_active_memtable(0).unwrap();
+        assert!(
+            keyspace.tree.l0_run_count() < 30,
+            "the next commit would never end"
+        );
+    }
+    assert!(get(&engine, 0) == Ok(Some(value(0, 39))));
+}

@@ -77,10 +77,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::fjall::{
-        FjallOptions, FjallReader,
-        database::{self, prefixed},
-    };
+    use crate::fjall::{FjallOptions, FjallReader, database, layout::engine_key};
 
     const KEYS: u32 = 5_000;
     const MARKERS_MAX: usize = 100;
@@ -126,7 +123,7 @@ mod tests {
         // Without workers, no compaction removes the markers.
         let opened = database::open(directory.path(), FjallOptions::default(), 0);
         let (_db, keyspace) = opened.unwrap().unwrap();
-        let stored = |number| prefixed(Table::Hints as u8, &key(number));
+        let stored = |number| engine_key(Table::Hints, &key(number));
         let flush = || keyspace.tree.flush_active_memtable(0).unwrap();
         for number in 0..KEYS {
             keyspace.insert(stored(number), "value").unwrap();

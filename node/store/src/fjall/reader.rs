@@ -8,15 +8,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use fjall::{AbstractTree as _, Keyspace};
+use fjall::{AbstractTree as _, Keyspace, Slice};
 use quorate_core::{
     effect::api::Compaction,
     model::key::successor,
-    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, pieces},
+    storage::{BucketId, Table, Unreadable, gap::Gap, pieces, scan::bucket_of},
 };
 
 use super::{
-    database::{is_damage, prefixed},
+    buckets::{Buckets, Merge},
+    database::is_damage,
+    layout::{engine_key, engine_range, key_in_bucket, store_key},
     maintenance_queue::MaintenanceQueue,
     markers,
 };
@@ -25,6 +27,9 @@ use crate::engine::{self, Bounds, Page};
 /// The pause before a failed read is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// One of fjall's keys, and its value.
+type Entry = (Slice, Slice);
+
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
 pub struct FjallReader {
@@ -32,6 +37,7 @@ pub struct FjallReader {
     /// until it ends.
     keyspace: Arc<RwLock<Option<Keyspace>>>,
     reads: Arc<Mutex<OpenReads>>,
+    buckets: Arc<Mutex<Buckets>>,
     /// True if this handle repeats the reads that the operating system has failed.
     waits_for_repair: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
@@ -56,6 +62,7 @@ impl FjallReader {
         Self {
             keyspace: Arc::new(RwLock::new(Some(keyspace))),
             reads: Arc::default(),
+            buckets: Arc::default(),
             waits_for_repair: false,
             gaps: Arc::default(),
             maintenance_queue: Arc::default(),
@@ -78,7 +85,7 @@ impl FjallReader {
     }
 
     fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-        let full_key = &prefixed(table as u8, key)[..];
+        let full_key = &engine_key(table, key)[..];
 
         let value = self.read_at(full_key, |keyspace| keyspace.get(full_key))?;
         if value.is_none() && table == Table::Objects {
@@ -90,10 +97,16 @@ impl FjallReader {
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
     pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+        if bounds.is_empty() || bounds.items_max == 0 {
+            return Ok(Page::default());
+        }
+        if table == Table::Objects && bounds.only.is_none() {
+            return self.scan_buckets(bounds);
+        }
         let Some(markers_max) = bounds.markers_max else {
             return self.scan_all(table, bounds);
         };
-        let range = table_key(table, &bounds.start)..end_key(table, &bounds.end);
+        let range = engine_range(table, bounds);
         // Most scans are full after a few entries, so the horizon begins near and moves out in steps.
         let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
         loop {
@@ -101,7 +114,7 @@ impl FjallReader {
             let horizon = self.read(|keyspace| {
                 markers::horizon(keyspace, &range, bounds.reverse, entries, markers_max)
             })?;
-            let Some(last) = horizon.map(|key| Bytes::copy_from_slice(&key[1..])) else {
+            let Some(last) = horizon.map(|key| Bytes::copy_from_slice(store_key(&key))) else {
                 return self.scan_all(table, bounds);
             };
             let mut near = bounds.clone();
@@ -126,25 +139,114 @@ impl FjallReader {
 
     /// Scans, however many markers of deleted keys are in the way.
     fn scan_all(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+        let commits = self.buckets().commits();
+        let page = self.read_range(table, bounds, |keyspace, entries| {
+            engine::load_page(bounds, entries, |entry| load(keyspace, table, &entry))
+        })?;
+        let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
+        if let Some(bucket) = bounds.only.filter(|_| is_whole && page.items.is_empty()) {
+            self.buckets().forget(bucket, commits);
+        }
+        Ok(page)
+    }
+
+    /// Scans the records of all buckets.
+    fn scan_buckets(&self, bounds: &Bounds) -> Result<Page, Unreadable> {
+        let table = Table::Objects;
+        loop {
+            let mut merge = Merge::new(bounds.clone());
+            for bucket in self.list_buckets()? {
+                merge.bounds.only = Some(bucket);
+                let (entries, more) = self.read_range(table, &merge.bounds, |_, entries| {
+                    let size = |(key, value): &Entry| store_key(key).len() + value.len();
+                    engine::fill_page(bounds, entries, |entry| Ok(Some(entry)), size)
+                })?;
+                merge.add(entries, more);
+            }
+            if let Some(densest) = merge.densest() {
+                self.buckets().densest = Some(densest);
+            }
+            let mut page = self.read_at(&engine_key(Table::Pieces, &bounds.start), |keyspace| {
+                engine::load_page(bounds, merge.entries.iter().map(Ok), |entry| {
+                    load(keyspace, table, entry)
+                })
+            })?;
+            page.more |= merge.more;
+            // If all these records were deleted meanwhile, the caller would have no key to go on from.
+            if !(page.more && page.items.is_empty()) {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Returns the buckets that may have records. The first call finds them, with one seek for each.
+    fn list_buckets(&self) -> Result<Vec<BucketId>, Unreadable> {
+        if let Some(buckets) = self.buckets().list() {
+            return Ok(buckets);
+        }
+        let mut found = Vec::new();
+        let mut next = Some(0);
+        while let Some(id) = next {
+            let start = key_in_bucket(Table::Objects, BucketId(id), &[]);
+            let first = self.read_at(&start, |keyspace| {
+                let mut rest = keyspace.range(start.clone()..vec![Table::Objects as u8 + 1]);
+                rest.next().map(fjall::Guard::key).transpose()
+            })?;
+            let bucket = first.map(|key| bucket_of(store_key(&key)));
+            found.extend(bucket);
+            next = bucket.and_then(|bucket| bucket.0.checked_add(1));
+        }
+        let mut buckets = self.buckets();
+        buckets.complete(found);
+        Ok(buckets.list().unwrap_or_default())
+    }
+
+    pub(super) fn buckets(&self) -> MutexGuard<'_, Buckets> {
+        self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes the entries of a table or of one bucket to `read`, in the order of the scan.
+    fn read_range<T>(
+        &self,
+        table: Table,
+        bounds: &Bounds,
+        read: impl Fn(&Keyspace, &mut dyn Iterator<Item = fjall::Result<Entry>>) -> fjall::Result<T>,
+    ) -> Result<T, Unreadable> {
+        let range = engine_range(table, bounds);
         let first = if bounds.reverse {
-            end_key(table, &bounds.end)
+            &range.end
         } else {
-            table_key(table, &bounds.start)
+            &range.start
         };
-        self.read_at(&first, |keyspace| {
-            let range = |start: &Bytes, end: &Bytes| {
-                keyspace
-                    .range(&table_key(table, start)[..]..&end_key(table, end)[..])
-                    .map(|entry| {
-                        let (key, value) = entry.into_inner()?;
-                        let size = value.len();
-                        Ok((Bytes::copy_from_slice(&key[1..]), value, size))
-                    })
-            };
-            engine::scan(bounds, range, |key, value| {
-                with_pieces(keyspace, table, key, &value)
-            })
+        self.read_at(first, |keyspace| {
+            let entries = engine::in_order(keyspace.range(range.clone()), bounds.reverse);
+            read(keyspace, &mut entries.map(fjall::Guard::into_inner))
         })
+    }
+
+    /// Returns the number of SSTables in each level, from level 0 on.
+    pub fn tables_by_level(&self) -> Vec<usize> {
+        let count = |keyspace: &Keyspace| {
+            (0..)
+                .map_while(|level| keyspace.tree.level_table_count(level))
+                .collect()
+        };
+        self.read(count).unwrap_or_default()
+    }
+
+    /// Returns the bytes that compacted SSTables keep in memory beside the block cache: the top levels of
+    /// their indexes and filters. They grow with the data.
+    pub fn resident_index_bytes(&self) -> u64 {
+        let sum = |keyspace: &Keyspace| {
+            let version = keyspace.tree.current_version();
+            let sizes = version.iter_tables().filter_map(|table| {
+                Some(u64::from(
+                    table.regions.filter_tli?.size() + table.regions.tli.size(),
+                ))
+            });
+            sizes.sum()
+        };
+        self.read(sum).unwrap_or(0)
     }
 
     /// Returns the disk space in use, like [`Engine::disk_bytes`](crate::Engine::disk_bytes).
@@ -226,19 +328,15 @@ impl FjallReader {
     }
 }
 
-/// Returns fjall's key for the bound of a scan.
-fn table_key(table: Table, key: &[u8]) -> Vec<u8> {
-    // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
-    // lies between a bound and its first bytes, if those are more than any key has.
-    prefixed(table as u8, &key[..key.len().min(KEY_BYTES_MAX + 1)])
-}
-
-/// Returns fjall's key for the end of a scan. An empty one stands for the end of the table.
-fn end_key(table: Table, end: &[u8]) -> Vec<u8> {
-    match end {
-        [] => prefixed(table as u8 + 1, &[]),
-        _ => table_key(table, end),
-    }
+/// Returns the store key and the whole value of a scanned entry. `None` if it has been deleted since.
+fn load(
+    keyspace: &Keyspace,
+    table: Table,
+    (key, value): &Entry,
+) -> fjall::Result<Option<(Bytes, Bytes)>> {
+    let key = store_key(key);
+    let value = with_pieces(keyspace, table, key, value)?;
+    Ok(value.map(|value| (Bytes::copy_from_slice(key), value)))
 }
 
 /// Returns a scanned value, with its pieces if it is a record. `None` if the record has been deleted since.
@@ -253,7 +351,7 @@ fn with_pieces(
         return Ok(Some(head));
     }
     let get = |table, key: &[u8]| {
-        let value = keyspace.get(&prefixed(table as u8, key)[..])?;
+        let value = keyspace.get(&engine_key(table, key)[..])?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     };
     match pieces::complete(key, head.clone(), get) {

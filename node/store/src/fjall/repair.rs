@@ -19,12 +19,13 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace, Slice};
 use lsm_tree::{SeqNo, Table as File, table::filter::standard_bloom::Builder};
 use quorate_core::storage::{
-    DATA_LOSS_KEY, SEAL_KEY, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX, scan::token_of,
+    DATA_LOSS_KEY, SEAL_KEY, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
 };
 
 use super::{
-    database::{WORKERS, is_damage, prefixed},
+    database::{WORKERS, is_damage},
     draft::Draft,
+    layout::{self, engine_key, store_key},
     writer::{SharedWriter, Writer},
 };
 use crate::engine::Persist;
@@ -205,10 +206,10 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
         match table {
             Some(table) if table.holds_records() => {
-                batch.push(put(table, &key[1..], Bytes::new()));
+                batch.push(put(table, store_key(&key), Bytes::new()));
             }
             Some(Table::Meta) if writer.meta.is_some() => {
-                batch.push(delete(Table::Meta, &key[1..]));
+                batch.push(delete(Table::Meta, store_key(&key)));
             }
             Some(_) | None => {}
         }
@@ -217,14 +218,11 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         .into_iter()
         .filter(|table| meets(*table))
     {
-        let token = |key: &Slice| (key[0] == table as u8).then(|| token_of(&key[1..]));
-        let gap = Gap {
-            first: token(first).unwrap_or(0),
-            last: token(end).unwrap_or(u64::MAX),
-        };
-        batch.push(gap.open());
+        let buckets = writer.reader.buckets().list();
+        let gaps = layout::gaps(table, &first[..]..=&end[..], buckets.as_deref());
+        batch.extend(gaps.into_iter().map(Gap::open));
     }
-    let quarantine = prefixed(Table::Meta as u8, QUARANTINE_PREFIX);
+    let quarantine = engine_key(Table::Meta, QUARANTINE_PREFIX);
     if meets(Table::Meta) && !(first.starts_with(&quarantine) && end.starts_with(&quarantine)) {
         if let Some(meta) = &writer.meta {
             batch.extend(
@@ -239,7 +237,7 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     // Any gap invalidates the derived tables. The Merkle sums need none: they are whole in memory.
     let needs_gap = |table: Table| table.is_derived() && table != Table::Trees && meets(table);
     if Table::ALL.into_iter().any(needs_gap) {
-        batch.push(Gap { first: 0, last: 0 }.open());
+        batch.push(Gap::new(0, 0).open());
     }
     if meets(Table::Trees) {
         batch.push(delete(Table::Trees, SEAL_KEY));

@@ -24,7 +24,7 @@ use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
 use super::{
-    database::{MIB, TABLE_BYTES, WORKERS},
+    database::{MIB, WORKERS},
     draft::Draft,
     maintenance_queue::MaintenanceQueue,
     writer::SharedWriter,
@@ -83,16 +83,16 @@ impl Space<'_> {
         Ok(usages)
     }
 
-    /// Removes overwritten and deleted values from disk. A single SSTable is rewritten only if they make
-    /// up more than 1/`parts` of it.
-    pub(super) fn reclaim(&self, parts: u64) -> SpaceResult<()> {
-        let mut usages = self.measure(usize::MAX, 0)?;
-        let live: u64 = usages.iter().map(Usage::live_bytes).sum();
+    /// Removes overwritten and deleted values from the measured SSTables, or from all of a small store. A
+    /// single SSTable is rewritten only if they make up more than 1/`parts` of it.
+    pub(super) fn reclaim(&self, mut usages: Vec<Usage>, parts: u64) -> SpaceResult<()> {
+        let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
+        let live = self.keyspace()?.disk_space().saturating_sub(dead);
         let options = self.writer.lock().options;
         // Leave a wide margin: writes go on during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
         if fits && live <= options.whole_compaction_bytes_max {
-            return self.compact_whole();
+            return self.compact_whole(options.table_bytes);
         }
         usages.retain(|usage| usage.dead_bytes > usage.bytes / parts);
         // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
@@ -125,7 +125,7 @@ impl Space<'_> {
         Ok(())
     }
 
-    fn compact_whole(&self) -> SpaceResult<()> {
+    fn compact_whole(&self, table_bytes: u64) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         keyspace.rotate_memtable()?;
         let began = Instant::now();
@@ -135,7 +135,7 @@ impl Space<'_> {
         }
         keyspace
             .tree
-            .major_compact(TABLE_BYTES, self.oldest_reader()?)?;
+            .major_compact(table_bytes, self.oldest_reader()?)?;
         self.release()
     }
 

@@ -20,7 +20,8 @@ use quorate_core::storage::{
 };
 
 use super::{
-    database::{self, FjallOptions, SEQUENCE_KEY, prefixed},
+    database::{self, FjallOptions, SEQUENCE_KEY, is_damage},
+    layout::engine_key,
     reader::FjallReader,
 };
 use crate::{
@@ -35,6 +36,15 @@ const GROWTH_BYTES_MAX: usize = 256;
 
 /// How often the writer checks whether a memtable has been written to disk.
 const FLUSH_POLL: Duration = Duration::from_millis(1);
+
+/// Commits slow down when level 0 has more runs than this.
+const RUNS_UNHURRIED: usize = 16;
+/// Commits wait while level 0 has this many runs. At 30, fjall would wait by itself, and possibly for ever:
+/// only a flush starts its compactions.
+const RUNS_MAX: usize = 27;
+/// The delay for each byte, times the square of the runs above `RUNS_UNHURRIED`.
+const DELAY_NANOS: usize = 2;
+const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(super) struct Writer {
@@ -110,6 +120,44 @@ impl Writer {
         }
     }
 
+    /// Delays a commit if compactions are behind. Many short delays spare clients one long stop.
+    pub(super) fn keep_pace_with_compactions(&mut self, writes: &[Write]) -> Result<(), Halt> {
+        let Some((db, keyspace)) = &self.open else {
+            return Ok(());
+        };
+        let excess = keyspace.tree.l0_run_count().saturating_sub(RUNS_UNHURRIED);
+        if excess == 0 {
+            return Ok(());
+        }
+        let bytes: usize = writes.iter().map(Write::bytes).sum();
+        let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
+        thread::sleep(Duration::from_nanos(nanos as u64).min(DELAY_MAX));
+        while keyspace.tree.l0_run_count() >= RUNS_MAX {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            let strategy = keyspace.config.compaction_strategy.clone();
+            let oldest_reader = db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+            match keyspace
+                .tree
+                .compact(strategy, oldest_reader)
+                .map_err(fjall::Error::Storage)
+            {
+                Ok(()) => thread::sleep(FLUSH_POLL),
+                Err(error) if is_damage(&error) => {
+                    self.reader
+                        .maintenance_queue
+                        .state()
+                        .suspect
+                        .get_or_insert_default();
+                    return Err(Halt::Poisoned);
+                }
+                Err(error) => return Err(self.die("a compaction", &error)),
+            }
+        }
+        Ok(())
+    }
+
     /// Starts to write the memtable to disk if it is full. Waits for the previous one first, so that
     /// memtables do not pile up in memory.
     pub(super) fn replace_full_memtable(&mut self) -> Result<(), Halt> {
@@ -164,7 +212,7 @@ impl Writer {
         })?;
         let size_of = |table: Table, key: &Bytes| {
             let (_, keyspace) = self.open.as_ref()?;
-            let size = keyspace.size_of(prefixed(table as u8, key)).ok()??;
+            let size = keyspace.size_of(engine_key(table, key)).ok()??;
             Some(size as usize)
         };
         // Bytes move between a record's head and its pieces, so only their sum counts.
@@ -263,15 +311,14 @@ impl Writer {
             .durability(Some(mode));
         // Sorted writes are faster to insert. If a key is written several times, only its last
         // write has to be in the journal.
-        let mut sorted: Vec<_> = writes.iter().map(|w| ((w.table(), w.key()), w)).collect();
-        sorted.sort_by_key(|(place, _)| *place);
-        let mut full_key = Vec::new();
+        let mut sorted: Vec<_> = writes
+            .iter()
+            .map(|write| (engine_key(write.table(), write.key()), write))
+            .collect();
+        sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
         for of_key in sorted.chunk_by(|(a, _), (b, _)| a == b) {
-            let (_, write) = of_key[of_key.len() - 1];
-            full_key.clear();
-            full_key.push(write.table() as u8);
-            full_key.extend_from_slice(write.key());
-            let key = Slice::from(&full_key[..]);
+            let (key, write) = &of_key[of_key.len() - 1];
+            let key = Slice::from(&key[..]);
             match write {
                 // Copy the value: it may be a slice that would keep a large network frame in memory.
                 Write::Put { value, .. } => batch.insert(keyspace, key, Slice::from(&value[..])),
@@ -280,6 +327,7 @@ impl Writer {
         }
 
         batch.insert(keyspace, SEQUENCE_KEY, sequence.to_le_bytes());
+        self.reader.buckets().begin_commit(writes);
         batch.commit()?;
 
         self.sequence = sequence;

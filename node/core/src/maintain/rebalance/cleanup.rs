@@ -193,7 +193,7 @@ impl Cleanup {
     }
 }
 
-/// True if the key has other owners. The scrub removes the records of dropped buckets.
+/// True if the key has other owners. `sync::drops` removes the records of dropped buckets.
 fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.is_owned_here(key)
 }

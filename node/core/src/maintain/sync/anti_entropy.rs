@@ -32,6 +32,7 @@ use self::{
     trees::Trees,
 };
 use super::{
+    drops::{DROP_TASK, Drops},
     merkle::{forest::Forest, leaves::Wanted},
     scrub::{REREAD_TASK, Scrub},
 };
@@ -47,7 +48,7 @@ use crate::{
         maintenance::ScrubProgress,
         sync::{AskRoots, BatchLimits, KeyRange, TreeMessage, TreeReadiness},
     },
-    replica::{Caller, Done, Job, RecordChange, Refusal},
+    replica::{Done, RecordChange, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
     storage::{RecordKey, ScanResult, Ticket},
 };
@@ -99,8 +100,7 @@ pub(crate) struct AntiEntropy {
     scrub: Scrub,
     /// The records whose expired values wait for removal.
     expiry: Expiry,
-    /// Number of records of dropped buckets that this pass of the background scan has found.
-    removed: u64,
+    drops: Drops,
     /// How many times operators have requested anti-entropy with all peers.
     repair_seq: u64,
     /// The number of keys known to differ from a peer. Also the peer whose last successful
@@ -128,7 +128,7 @@ impl AntiEntropy {
             scan_begun: now,
             scrub: Scrub::new(now),
             expiry: Expiry::default(),
-            removed: 0,
+            drops: Drops::default(),
             repair_seq: 0,
             behind: (0, None),
         }
@@ -199,10 +199,13 @@ impl AntiEntropy {
         if !self.forest.is_built() {
             return;
         }
+        self.sessions
+            .retain(|_, session| self.forest.is_comparable(session.placement));
         let due = self.pairs.iter().filter(|((peer, placement), pair)| {
             let running = |s: &Session| s.peer == *peer && s.placement == *placement;
             cx.cluster.me < *peer
                 && pair.next <= now
+                && self.forest.is_comparable(*placement)
                 && cx.cluster.reaches(*peer)
                 && !self.sessions.values().any(running)
         });
@@ -459,7 +462,7 @@ impl AntiEntropy {
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::OtherRing
-        } else if self.forest.is_built() {
+        } else if self.forest.is_comparable(*placement) {
             TreeReadiness::Ready
         } else {
             TreeReadiness::Building
@@ -498,14 +501,8 @@ impl AntiEntropy {
             if let Some(key) =
                 RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
             {
-                cx.replica.occupancy.insert(&key);
                 self.scrub.count_collection_item(cx, &key);
             }
-        }
-        if let Some(leaf) = progress.complete_below {
-            cx.replica
-                .occupancy
-                .mark_scanned_below(self.forest.depth().first_token(leaf));
         }
         let sizes = items
             .iter()
@@ -516,16 +513,6 @@ impl AntiEntropy {
         self.scrub.record_page(records, bytes, progress.damaged);
         self.scrub.reread_damaged(cx, recovering);
         self.expiry.queue_expired(cx, progress.mortal);
-        self.removed += progress.dropped.len() as u64;
-        for record_key in progress.dropped {
-            // The result is ignored: if the replica refuses the job, the next scan finds the record
-            // again.
-            cx.submit_for(Caller::Nobody, &record_key, Job::Remove);
-        }
-        if progress.round && self.removed > 0 {
-            let records = std::mem::take(&mut self.removed);
-            cx.out.event(Event::DroppedRemoved { records });
-        }
         if progress.is_first {
             candidates.begin_pass();
         }
@@ -623,6 +610,9 @@ impl AntiEntropy {
         record_key: &RecordKey,
         done: Done,
     ) {
+        if task == DROP_TASK {
+            return self.drops.on_job_done(cx, &done);
+        }
         if task == REREAD_TASK {
             return self.scrub.handle_reread(cx, record_key, &done);
         }
@@ -657,6 +647,11 @@ impl AntiEntropy {
         items: ScanResult<'_>,
         more: bool,
     ) {
+        if self.drops.is_waiting_for(ticket) {
+            return self
+                .drops
+                .on_page_scanned(cx, &mut self.forest, items, more);
+        }
         if self.forest.is_waiting_for(ticket) {
             return self.on_tree_scan_page(cx, candidates, recovering, ticket, items, more);
         }
@@ -711,6 +706,7 @@ impl AntiEntropy {
         self.expiry.remove_expired_batch(cx);
         self.scrub.reread_damaged(cx, recovering);
         self.scan_next_page(cx);
+        self.drops.on_timeout(cx, &self.forest);
         let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
         let due: Vec<u64> = self
             .sessions
@@ -730,6 +726,7 @@ impl AntiEntropy {
             .sessions
             .values()
             .filter_map(Session::next_timeout)
+            .chain(self.drops.next_timeout())
             .min();
         let mut next = next_timeout.map_or(self.next_tick, |wake| wake.min(self.next_tick));
         if !self.forest.is_scanning() {
@@ -787,7 +784,9 @@ impl AntiEntropy {
     /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
     /// finished, and the expired values that it found are removed.
     pub(crate) fn has_scrubbed(&self, request_seq: u64) -> bool {
-        self.scrub.has_fulfilled(request_seq) && self.expiry.next_timeout(self.next_tick).is_none()
+        self.scrub.has_fulfilled(request_seq)
+            && self.forest.next_dropped_bucket().is_none()
+            && self.expiry.next_timeout(self.next_tick).is_none()
     }
 
     /// When the last scrub, a scan of all records for damage, ended.

@@ -158,7 +158,7 @@ fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.pass(1_500);
     assert_eq!(rows(&fixture), Some(2));
-    let gap = Gap { first: 0, last: 0 };
+    let gap = Gap::new(0, 0);
     let lost = put_row(&fixture.record_key("a").store_key());
     fixture.write(vec![delete(lost.key()), gap.open()]);
     fixture.node.handle_gaps(vec![gap]);
@@ -201,7 +201,7 @@ fn a_page_from_before_a_loss_is_not_delivered() {
     // The table reads that it has no rows to clear. Then it gets one, whose record is lost.
     fixture.pass(1);
     fixture.write(vec![put_row(b"lost")]);
-    fixture.node.handle_gaps(vec![Gap { first: 0, last: 0 }]);
+    fixture.node.handle_gaps(vec![Gap::new(0, 0)]);
     fixture.release_disk();
     fixture.pass(5_000);
     assert_eq!(rows(&fixture), Some(2));

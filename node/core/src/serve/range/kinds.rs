@@ -78,7 +78,7 @@ impl ReadPool {
 pub(super) struct ScanRules {
     pub(super) pool: ReadPool,
     pub(super) table: Table,
-    /// The only bucket whose records are wanted. The store may jump over the others.
+    /// The only bucket whose records are wanted. The store reads no others.
     pub(super) bucket: Option<BucketId>,
     pub(super) rows_max: usize,
     /// One scan reads this many records, or about `scan_bytes`.
@@ -116,7 +116,10 @@ impl ScanRules {
                 scans_until_full: true,
                 ..one_scan(ReadPool::Listings, rows, LISTING_SCAN_BYTES)
             },
-            RangeKind::Items { .. } => query,
+            RangeKind::Items { collection, .. } => Self {
+                bucket: Some(collection.bucket),
+                ..query
+            },
             RangeKind::Index(_) => Self {
                 table: Table::Index,
                 ..query

@@ -15,7 +15,7 @@ use crate::{
     storage::{
         Bounds, RecordKey, ScanResult, Table, Unreadable,
         scan::token_of,
-        scan::{BucketFilter, ScanOrder, StoreRange},
+        scan::{ScanOrder, StoreRange},
         trie::Depth,
     },
 };
@@ -96,12 +96,7 @@ impl PageRead {
             self.left.advance_past(last, self.request.order);
             return Ok(self.next_row_scan(cx));
         }
-        self.page.stop = match self.rules.bucket {
-            // The stop ends up in a cursor, so it must not reveal a key of another bucket. In place of such a
-            // key, this gives the bucket's next empty key, which no record has.
-            Some(bucket) => BucketFilter::anywhere(bucket).next(last),
-            None => Some(last.clone()),
-        };
+        self.page.stop = Some(last.clone());
         Ok(None)
     }
 
@@ -142,9 +137,7 @@ impl PageRead {
             items_max: rules.scan_records,
             bytes_max: rules.scan_bytes,
             reverse: self.request.order == ScanOrder::Descending,
-            only: rules
-                .bucket
-                .map(|bucket| cx.replica.occupancy.filter_for_bucket(bucket)),
+            only: rules.bucket,
             is_urgent: rules.is_urgent,
             // A deleted key at which the store stops becomes a row that proves nothing, so a get decides.
             markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),

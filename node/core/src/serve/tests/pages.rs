@@ -112,12 +112,7 @@ fn records_that_are_lost_during_a_scan_do_not_look_absent() {
         fixture.node.shared.cluster.gaps.clear();
         fixture.hold_disk();
         fixture.read_range(2, read);
-        fixture
-            .node
-            .shared
-            .cluster
-            .gaps
-            .push(Gap { first: 7, last: 9 });
+        fixture.node.shared.cluster.gaps.push(Gap::new(7, 9));
         fixture.release_disk();
         fixture.pages().remove(0)
     };

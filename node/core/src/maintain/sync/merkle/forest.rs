@@ -182,14 +182,10 @@ pub(crate) struct PageFindings {
     pub(crate) damaged: Vec<RecordKey>,
     /// Records with expiring values, each with its first expiry time.
     pub(crate) mortal: Vec<(RecordKey, u64)>,
-    /// Records of dropped buckets.
-    pub(crate) dropped: Vec<RecordKey>,
     /// Records that are candidates for garbage collection.
     pub(crate) gc_candidates: Vec<GcCandidate>,
     /// True if this is the first page of a pass over all records.
     pub(crate) is_first: bool,
-    /// Set if the scans have now shown all records in the leaves below this one.
-    pub(crate) complete_below: Option<u32>,
     /// True if the scan reached the end of the token space.
     pub(crate) round: bool,
 }
@@ -204,6 +200,8 @@ pub(crate) struct Forest {
     tries: BTreeMap<Placement, Trie>,
     /// The placement (replica count) of each bucket whose records the tries include.
     placements: BTreeMap<BucketId, Placement>,
+    /// The dropped buckets that may have records. The tries include those that are in `placements`.
+    dropped: BTreeSet<BucketId>,
     /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
     /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
     unknown_buckets: Option<(u64, LeafSet)>,
@@ -213,8 +211,6 @@ pub(crate) struct Forest {
     doubts: LeafSet,
     /// The Merkle leaf at which the background check of hashes against records continues.
     cursor: u32,
-    /// Scans have shown every record in the leaves below this one.
-    listed: u32,
     scan: Option<Scan>,
     saved: Saved,
 }
@@ -232,12 +228,12 @@ impl Forest {
             hasher: Hasher::new(secret, me),
             tries: BTreeMap::new(),
             placements: BTreeMap::new(),
+            dropped: BTreeSet::new(),
             unknown_buckets: None,
             frontier: 0,
             unread: LeafSet::default(),
             doubts: LeafSet::default(),
             cursor: 0,
-            listed: 0,
             scan: None,
             saved: Saved::default(),
         }
@@ -258,6 +254,23 @@ impl Forest {
     /// True once every leaf has been scanned.
     pub(crate) const fn is_built(&self) -> bool {
         self.frontier == self.depth.leaves()
+    }
+
+    /// True if replicas with the same records have the same trie: it is built, and has no dropped bucket.
+    pub(crate) fn is_comparable(&self, placement: Placement) -> bool {
+        let is_included = |bucket| self.placements.get(bucket) == Some(&placement);
+        self.is_built() && !self.dropped.iter().any(is_included)
+    }
+
+    /// Returns a dropped bucket that may still have records.
+    pub(crate) fn next_dropped_bucket(&self) -> Option<BucketId> {
+        self.dropped.first().copied()
+    }
+
+    /// Forgets a dropped bucket, after the delete of its last record has completed.
+    pub(crate) fn forget_bucket(&mut self, bucket: BucketId) {
+        self.dropped.remove(&bucket);
+        self.placements.remove(&bucket);
     }
 
     /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
@@ -311,10 +324,10 @@ impl Forest {
         u32::try_from(leaves * 1_000_000 / u64::from(self.depth.leaves())).unwrap_or(1_000_000)
     }
 
-    /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
-    /// dropped, and rescans the leaves that held records of an unknown bucket.
+    /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
+    /// another placement, and rescans the leaves that held records of an unknown bucket.
     fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
-        self.forget_dropped_buckets(catalogue);
+        self.follow_placements(catalogue);
         let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
         if let Some((_, leaves)) = self.unknown_buckets.take_if(known) {
             self.scan = None;
@@ -326,13 +339,17 @@ impl Forest {
         }
     }
 
-    /// Begins to rebuild the tries if they include records of a bucket that was dropped, or has another
-    /// placement now.
-    fn forget_dropped_buckets(&mut self, catalogue: &Catalogue) {
+    /// Notes the dropped buckets. Begins to rebuild the tries if a bucket has another placement now.
+    fn follow_placements(&mut self, catalogue: &Catalogue) {
+        let included = self.placements.keys().copied();
+        self.dropped
+            .extend(included.filter(|id| catalogue.is_dropped(*id)));
         let before = self.placements.len();
         self.placements
-            .retain(|id, placement| catalogue.placement(*id) == Some(*placement));
+            .retain(|id, placement| stays_in_trie(catalogue, *id, *placement));
         if self.placements.len() < before {
+            // The seal would look valid again once that bucket is dropped.
+            self.saved.void_seal();
             // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
             // because they must equal the hashes on disk.
             self.unread = LeafSet::default();
@@ -344,7 +361,7 @@ impl Forest {
     }
 
     /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
-    /// if the bucket was dropped, or is unknown.
+    /// if the bucket is unknown, or was dropped before the tries included it.
     fn resolve_placement(
         &mut self,
         bucket: BucketId,
@@ -352,7 +369,8 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<Placement> {
         if catalogue.is_dropped(bucket) {
-            return None;
+            self.dropped.insert(bucket);
+            return self.placements.get(&bucket).copied();
         }
         if let Some(placement) = self.placements.get(&bucket) {
             return Some(*placement);
@@ -469,9 +487,6 @@ impl Forest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> PageFindings {
-        // Forget dropped buckets first. Otherwise the audit would report their missing records as
-        // wrong hashes.
-        self.forget_dropped_buckets(catalogue);
         let mut progress = PageFindings::default();
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
@@ -508,10 +523,6 @@ impl Forest {
             end,
         };
         let reason = open.reason;
-        if span.first <= self.listed && self.listed < end && blind.is_none() {
-            self.listed = end;
-            progress.complete_below = Some(end);
-        }
         let corrected = self.replace_leaf_hashes(open, span, blind, replica, catalogue);
         match reason {
             Reason::First => self.frontier = end,
@@ -541,11 +552,12 @@ impl Forest {
         let Some(record_key) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.is_dropped(record_key.bucket) {
-            return told.dropped.push(record_key);
-        }
         let held = replica.decode_with_cache(&(&record_key).into(), value);
         let hash = self.hasher.hash_record(&record_key, &held);
+        if catalogue.is_dropped(record_key.bucket) {
+            scan.found.insert(record_key, hash);
+            return;
+        }
         if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
             told.mortal.push((record_key.clone(), at_ms));
         }
@@ -643,8 +655,8 @@ impl Forest {
         let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
         let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
         for (leaf, bucket, hash) in states.chain(passed) {
-            if hash != 0
-                && let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
+            if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
+                && hash != 0
             {
                 let leaves = sums.entry(placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
@@ -696,10 +708,11 @@ impl Forest {
         let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
         for (store_key, value) in objects {
             let key = RecordKey::parse(store_key)?;
-            if catalogue.is_dropped(key.bucket) {
-                continue;
-            }
-            let placement = catalogue.placement(key.bucket)?;
+            let placement = match self.placements.get(&key.bucket) {
+                _ if !catalogue.is_dropped(key.bucket) => catalogue.placement(key.bucket)?,
+                Some(placement) => *placement,
+                None => continue,
+            };
             let hash = hasher.hash_record(&key, &Held::decode(&key, value));
             right
                 .entry(placement)
@@ -723,6 +736,12 @@ impl Forest {
             ))
         })
     }
+}
+
+/// True if a bucket's records still belong in the trie of `placement`. Those of a dropped bucket leave it one
+/// by one, as they are deleted.
+fn stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) -> bool {
+    catalogue.is_dropped(bucket) || catalogue.placement(bucket) == Some(placement)
 }
 
 fn page_command(ticket: Ticket, start: Bytes, end: Bytes) -> Command {

@@ -24,6 +24,7 @@ use quorate_ring::Placement;
 use super::{
     Forest,
     saved::{BATCH_LEAVES, Saving},
+    stays_in_trie,
 };
 use crate::{
     cluster::buckets::Catalogue,
@@ -164,7 +165,6 @@ impl Forest {
         self.doubts = LeafSet::default();
         self.frontier = 0;
         self.cursor = 0;
-        self.listed = 0;
         self.scan = None;
     }
 
@@ -221,11 +221,11 @@ impl Forest {
                 Some(TreeItem::Seal(check, buckets)) if self.is_seal_current(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
-                        (catalogue.placement(id)? == placement).then_some((id, placement))
+                        stays_in_trie(catalogue, id, placement).then_some((id, placement))
                     });
-                    // A bucket that was dropped, or has another placement, voids the seal,
-                    // because the hashes still include the bucket's records.
+                    // A bucket with another placement voids the seal: its records are in the wrong sums.
                     self.saved.sealed = replicas.collect();
+                    self.saved.is_seal_void = self.saved.sealed.is_none();
                 }
                 Some(TreeItem::Leaf(leaf, sums)) if leaf < Depth::MAX.leaves() => {
                     if sums.is_empty() {
@@ -334,12 +334,8 @@ impl Forest {
             return vec![trees::invalidate_trees()];
         }
         let sealed = self.saved.sealed.as_ref();
-        // The seal, the marker that the stored hashes are valid, stays true unless a bucket is dropped. If
-        // there is no such seal, a new one must wait until every leaf on disk is correct or marked unknown.
-        let holds = sealed.is_some_and(|sealed| {
-            let mut buckets = sealed.iter();
-            buckets.all(|(id, placement)| self.placements.get(id) == Some(placement))
-        });
+        // Without a valid seal, a new one must wait until every leaf on disk is correct or marked unknown.
+        let holds = sealed.is_some();
         let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
         let mut seals = is_due && (holds || self.is_built() && !self.has_leaves_to_scan());
         seals &= !self.saved.has_unreadable;

@@ -1,0 +1,242 @@
+//! Tries the engine with as many SSTables as a large node has, and with many buckets.
+//!
+//! ```text
+//! cargo run --release -p quorate-store --example engine_trial -- tables 1000 2000 4000 8000
+//! cargo run --release -p quorate-store --example engine_trial -- buckets 1 100
+//! cargo run --release -p quorate-store --example engine_trial -- load 1024
+//! ```
+//!
+//! `tables` fills a store with that many tiny SSTables, then writes and reads random keys, and prints the
+//! longest waits. `buckets` scans the same records in the order of tokens, spread over that many buckets.
+//! `load` writes that many MiB at full speed with real sizes, and prints the memory. Files go to `TMPDIR`.
+//! Each time comes with the CPU time of the process, which depends less on other work. It needs Linux.
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "a command that measures times"
+)]
+
+use std::{
+    env,
+    error::Error,
+    fmt, fs, thread,
+    time::{Duration, Instant},
+};
+
+use quorate_core::{
+    model::key::successor,
+    storage::{BucketId, RecordKey, Table, Write},
+};
+use quorate_store::{Bounds, Engine as _, FjallEngine, FjallOptions, FjallReader, Persist};
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+
+type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+
+const MIB: u64 = 1 << 20;
+/// A tiny SSTable holds about this many values of 2 KiB.
+const TINY_RECORDS: u64 = 5;
+const TINY_BYTES: u64 = 8 << 10;
+/// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_MAX`.
+const DEEP_COMPACTIONS: usize = 5;
+const TRIAL_MAX: Duration = Duration::from_mins(1);
+
+fn main() -> Outcome {
+    let mut arguments = env::args().skip(1);
+    let trial = match arguments.next().as_deref() {
+        Some("tables") => tables,
+        Some("buckets") => buckets,
+        Some("load") => load,
+        _ => return Err("usage: engine_trial tables|buckets|load NUMBER...".into()),
+    };
+    arguments.try_for_each(|number| trial(number.parse::<u64>()?.max(1)))
+}
+
+fn tables(count: u64) -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let options = FjallOptions {
+        table_bytes: TINY_BYTES,
+        memtable_bytes_max: TINY_BYTES,
+        whole_compaction_bytes_max: u64::MAX,
+        ..FjallOptions::default()
+    };
+    let (mut engine, _) = FjallEngine::open(dir.path(), options)?;
+    let reader = engine.reader();
+    let mut random = Pcg64Mcg::new(1);
+    engine.commit(
+        &records(&mut random, count * TINY_RECORDS, 1, 2_048),
+        Persist::Now,
+    )?;
+    reader.compact(1);
+    while reader.compaction().fulfilled == 0 {
+        thread::sleep(Duration::from_millis(50));
+    }
+    let began = Instant::now();
+    let mut last_level = reader.tables_by_level().pop();
+    let mut deep = 0;
+    let batches = std::iter::from_fn(|| {
+        let now = reader.tables_by_level().pop();
+        deep += usize::from(std::mem::replace(&mut last_level, now) != now);
+        let goes_on = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;
+        goes_on.then(|| records(&mut random, 1, 1, 2_048))
+    });
+    write_and_read(&mut engine, batches)?;
+    drop((engine, reader));
+    let (opened, took) = timed(|| FjallEngine::open(dir.path(), options));
+    opened?;
+    println!("  {deep} compactions into the last level; opening takes {took}");
+    Ok(())
+}
+
+fn load(mib: u64) -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let options = FjallOptions {
+        memtable_bytes_max: 32 * MIB,
+        ..FjallOptions::default()
+    };
+    let (mut engine, _) = FjallEngine::open(dir.path(), options)?;
+    let mut random = Pcg64Mcg::new(1);
+    write_and_read(
+        &mut engine,
+        (0..mib * 4).map(|_| records(&mut random, 256, 1, 1_024)),
+    )?;
+    let status = fs::read_to_string("/proc/self/status")?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    println!(
+        "  {} MiB on disk; {} KiB of indexes stay in memory below level 0; peak memory {}",
+        engine.disk_bytes() / MIB,
+        engine.reader().resident_index_bytes() >> 10,
+        peak.unwrap_or_default().trim(),
+    );
+    Ok(())
+}
+
+fn buckets(count: u64) -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let (mut engine, _) = FjallEngine::open(dir.path(), FjallOptions::default())?;
+    let mut random = Pcg64Mcg::new(1);
+    for _ in 0..200 {
+        engine.commit(&records(&mut random, 1_000, count, 200), Persist::Later)?;
+    }
+    for (only, items_max) in [(None, 256), (None, 4_096), (Some(BucketId(0)), 256)] {
+        let bounds = Bounds {
+            items_max,
+            only,
+            ..Bounds::everything()
+        };
+        let (found, took) = timed(|| scan(&engine.reader(), bounds));
+        let which = only.map_or("all", |_| "one");
+        println!(
+            "{which} of {count} buckets, pages of {items_max}: {} records in {took}",
+            found?
+        );
+    }
+    Ok(())
+}
+
+fn scan(reader: &FjallReader, mut bounds: Bounds) -> Outcome<usize> {
+    let mut found = 0;
+    loop {
+        let page = reader.scan(Table::Objects, &bounds)?;
+        found += page.items.len();
+        match page.items.last() {
+            Some((last, _)) if page.more => bounds.start = successor(last),
+            Some(_) | None => return Ok(found),
+        }
+    }
+}
+
+/// Commits the batches while another thread reads, and prints the longest commit and read.
+fn write_and_read(
+    engine: &mut FjallEngine,
+    mut batches: impl Iterator<Item = Vec<Write>> + Send,
+) -> Outcome {
+    let reader = engine.reader();
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| -> Outcome<Took> {
+            let mut worst = Took::default();
+            // Making a batch is timed too, because it may wait for the same locks.
+            while let (Some(done), took) =
+                timed(|| Some(engine.commit(&batches.next()?, Persist::Later)))
+            {
+                done?;
+                worst = worst.longest(took);
+            }
+            Ok(worst)
+        });
+        let mut read = Took::default();
+        let mut random = Pcg64Mcg::new(7);
+        while !writer.is_finished() {
+            let key = RecordKey::first(random.next_u64()).store_key();
+            let (found, took) = timed(|| reader.get(Table::Objects, &key));
+            found?;
+            read = read.longest(took);
+            thread::sleep(Duration::from_millis(2));
+        }
+        let write = writer.join().map_err(|_| "the writer has panicked")??;
+        let levels = reader.tables_by_level();
+        let tables: usize = levels.iter().sum();
+        println!("{tables} tables {levels:?}: worst read {read}, worst write {write}");
+        Ok(())
+    })
+}
+
+/// Returns puts with random tokens, whose values do not compress.
+fn records(random: &mut Pcg64Mcg, count: u64, buckets: u64, value_bytes: usize) -> Vec<Write> {
+    let put = |_| {
+        let token = random.next_u64();
+        let name = format!("key-{}", token >> 32);
+        let mut value = vec![0; value_bytes];
+        random.fill_bytes(&mut value);
+        Write::Put {
+            table: Table::Objects,
+            key: RecordKey::new(token, BucketId(token % buckets), name.into()).store_key(),
+            value: value.into(),
+        }
+    };
+    (0..count).map(put).collect()
+}
+
+#[derive(Clone, Copy, Default)]
+struct Took {
+    wall: Duration,
+    cpu_ms: u64,
+}
+
+impl Took {
+    fn longest(self, other: Self) -> Self {
+        Self {
+            wall: self.wall.max(other.wall),
+            cpu_ms: self.cpu_ms.max(other.cpu_ms),
+        }
+    }
+}
+
+impl fmt::Display for Took {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} ms ({} ms of CPU)",
+            self.wall.as_millis(),
+            self.cpu_ms
+        )
+    }
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> (T, Took) {
+    let cpu_before = cpu_ms();
+    let began = Instant::now();
+    let result = work();
+    let wall = began.elapsed();
+    let cpu_ms = cpu_ms().saturating_sub(cpu_before);
+    (result, Took { wall, cpu_ms })
+}
+
+/// Returns the user and system time of this process, which Linux counts in steps of 10 ms.
+fn cpu_ms() -> u64 {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let ticks = stat.split(' ').skip(13).take(2);
+    10 * ticks
+        .filter_map(|ticks| ticks.parse::<u64>().ok())
+        .sum::<u64>()
+}

@@ -1,0 +1,133 @@
+//! Decides under which key fjall stores an entry.
+//!
+//! ```text
+//! records        table u8 | bucket u64 | store key
+//! other tables   table u8 | store key
+//! ```
+//!
+//! So each bucket is one range, in which the records have the order of their tokens. Pieces are only read
+//! one by one. They keep the order of tokens, in which a damaged block makes the narrowest gap.
+
+use std::ops::{Range, RangeInclusive};
+
+use quorate_core::{
+    model::key::past_prefix,
+    storage::{
+        Bounds, BucketId, KEY_BYTES_MAX, Table,
+        gap::Gap,
+        scan::{bucket_of, token_of},
+    },
+};
+
+/// Returns fjall's key for a store key.
+pub(super) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
+    key_in_bucket(table, bucket_of(key), key)
+}
+
+/// Reverses [`engine_key`].
+pub(super) fn store_key(engine_key: &[u8]) -> &[u8] {
+    let is_record = engine_key.first() == Some(&(Table::Objects as u8));
+    let prefix_bytes = if is_record { 9 } else { 1 };
+    engine_key.get(prefix_bytes..).unwrap_or_default()
+}
+
+/// Returns fjall's key for a key or a bound. Only the table of records has buckets.
+pub(super) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+    // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
+    // lies between a bound and its first bytes, if those are more than any key has.
+    let key = &key[..key.len().min(KEY_BYTES_MAX + 1)];
+    let mut full = Vec::with_capacity(9 + key.len());
+    full.push(table as u8);
+    if table == Table::Objects {
+        full.extend_from_slice(&bucket.0.to_be_bytes());
+    }
+    full.extend_from_slice(key);
+    full
+}
+
+/// Returns fjall's keys for a scan. A scan of records must name its bucket.
+pub(super) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
+    let key = |bound: &[u8]| key_in_bucket(table, bounds.only.unwrap_or(BucketId(0)), bound);
+    let end = match &bounds.end[..] {
+        [] => past_prefix(&key(&[])).to_vec(),
+        end => key(end),
+    };
+    key(&bounds.start)..end
+}
+
+/// Returns the gaps that cover the lost keys of `table`, which has records or pieces. `buckets` are all that
+/// had records, if they are known.
+pub(super) fn gaps(
+    table: Table,
+    lost: RangeInclusive<&[u8]>,
+    buckets: Option<&[BucketId]>,
+) -> Vec<Gap> {
+    let (low, high) = lost.into_inner();
+    let gap_in = |bucket: BucketId| {
+        let prefix = key_in_bucket(table, bucket, &[]);
+        let token = |key: &[u8]| key.strip_prefix(&prefix[..]).map(token_of);
+        let is_met = token(low).is_some() || (low..=high).contains(&&prefix[..]);
+        is_met.then(|| Gap {
+            first: token(low).unwrap_or(0),
+            last: token(high).unwrap_or(u64::MAX),
+            bucket: (table == Table::Objects).then_some(bucket),
+        })
+    };
+    let [first, last] = [low, high].map(|key| bucket_of(store_key(key)));
+    if table != Table::Objects || (low[0] == high[0] && first == last) {
+        return gap_in(first).into_iter().collect();
+    }
+    match buckets {
+        Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),
+        // A whole bucket may have been between the two keys.
+        None => vec![Gap::new(0, u64::MAX)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::storage::RecordKey;
+
+    use super::*;
+
+    fn key(bucket: u64, token: u64) -> Vec<u8> {
+        let key = RecordKey::new(token, BucketId(bucket), "k".into());
+        engine_key(Table::Objects, &key.store_key())
+    }
+
+    #[test]
+    fn a_record_has_this_key() {
+        let golden = b"\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03k";
+        assert_eq!(key(3, 2), golden);
+        assert_eq!(store_key(golden), &golden[9..]);
+    }
+
+    #[test]
+    fn a_loss_across_buckets_has_a_gap_for_each() {
+        const END: u64 = u64::MAX;
+        let buckets = [1, 3, 5].map(BucketId);
+        let known = Some(&buckets[..]);
+        for (low, high, buckets, expected) in [
+            (key(1, 4), key(1, 7), None, vec![(4, 7)]),
+            (key(1, 9), key(3, 2), None, vec![(0, END)]),
+            (key(1, 9), key(3, 2), known, vec![(9, END), (0, 2)]),
+            (
+                key(1, 9),
+                key(5, 2),
+                known,
+                vec![(9, END), (0, END), (0, 2)],
+            ),
+            (vec![0], key(1, 2), known, vec![(0, 2)]),
+            (
+                key(5, 9),
+                engine_key(Table::Meta, b"a"),
+                known,
+                vec![(9, END)],
+            ),
+        ] {
+            let found = gaps(Table::Objects, &low[..]..=&high[..], buckets);
+            let found: Vec<_> = found.iter().map(|gap| (gap.first, gap.last)).collect();
+            assert_eq!(found, expected);
+        }
+    }
+}
