@@ -156,6 +156,32 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     story.end();
 }
 
+#[test]
+fn a_join_resumes_within_its_transfers_after_a_restart() {
+    let mut options = Options::calm(608);
+    options.spare = 1;
+    options.workload.keys = 500;
+    options.limits.transfer_page_bytes = 1;
+    let mut story = Story::with(options);
+    for key in 0..500 {
+        story.put(story.owner(key, 0), key, None);
+    }
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    while story.world.processes[5]
+        .disk
+        .objects()
+        .is_some_and(|records| records.len() < 100)
+    {
+        story.wait(1);
+    }
+    story.world.crash(5, None);
+    story.world.start(5);
+    story.wait_until_settled();
+    assert!(story.has_reached(5, Mark::TransferResumed));
+    story.end();
+}
+
 /// A founding member loses its data directory while it rejoins the ring. It starts from the founding
 /// ring, learns that it had left, and quarantines its records. It must store the writes that have
 /// waited for the new ring only after that quarantine.

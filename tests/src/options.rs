@@ -404,6 +404,7 @@ impl Options {
             .with_small_rings()
             .with_data()
             .with_sites()
+            .with_small_pages()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to

@@ -225,7 +225,7 @@ impl Cluster {
     /// agree on it. This visits all members.
     pub(crate) fn tree_depth(&self) -> Depth {
         let of = |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_deepens_at);
-        of(&self.ring).min(self.other.as_ref().map_or(Depth::MAX, of))
+        of(&self.ring).min(self.other.as_deref().map_or(Depth::MAX, of))
     }
 
     /// Handles gossip of another node.

@@ -11,6 +11,7 @@
 //!
 //! Not decided here: who may access a key, how large quorums are, where a key lives.
 
+pub(crate) mod absence;
 mod answer;
 mod cache;
 mod collect;
@@ -49,6 +50,7 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
+    absence::Watched,
     cache::RecordCache,
     damage::Damages,
     expiry::expire,
@@ -127,6 +129,8 @@ pub(crate) struct Replica {
     /// The store's reads in progress.
     loads: ByTicket<Load>,
     slice: Slice,
+    /// At most three for each running transfer.
+    watches: Vec<Watched>,
     /// The last write that the store has completed or refused.
     last_ended: Ticket,
     store_bytes: usize,
@@ -169,6 +173,7 @@ impl Replica {
             tickets: <_>::default(),
             loads: <_>::default(),
             slice: Slice::default(),
+            watches: Vec::new(),
             last_ended: Ticket(0),
             store_bytes: 0,
             queued_bytes: 0,
@@ -337,6 +342,13 @@ impl Replica {
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
+            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent) => {
+                let entry = Box::new(ActiveKey {
+                    loading: false,
+                    ..ActiveKey::loading()
+                });
+                self.run_jobs(tickets, location, entry, Some((caller, job)));
+            }
             None => {
                 let mut entry = Box::new(ActiveKey::loading());
                 if let Some(limit) = self.queue_limit(limits, &entry, &job) {

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+pub(crate) mod checkpoint;
 mod command;
 pub mod feed;
 pub mod format;

@@ -63,6 +63,15 @@ impl World {
         }
     }
 
+    /// Sometimes restarts a node that stores the cursor of a transfer, just before or after that is on disk.
+    pub(crate) fn interrupt_transfer(&mut self, node: usize) {
+        if self.faulty && self.options.classes.crash && self.turns.chance(150_000) {
+            let after = self.turns.between(0, 30 * MS);
+            let crash = Fault::Crash(vec![(node, self.turns.between(1, 200) * MS)]);
+            self.queue.plan(self.now + after, Event::Fault(crash));
+        }
+    }
+
     /// If the first spare node is joining the ring, sometimes wipes its data directory soon, including its
     /// Paxos votes.
     fn wipe_joiner(&mut self, config: &ClusterConfig) {

@@ -103,6 +103,13 @@ impl Options {
         self
     }
 
+    /// In most runs, a page of a transfer has only a few records, so that a range takes several pages.
+    pub(super) fn with_small_pages(mut self) -> Self {
+        let sizes = [1, 600, 4_000, self.limits.transfer_page_bytes];
+        self.limits.transfer_page_bytes = *Rng::new(self.seed, 0x09a6).pick(&sizes);
+        self
+    }
+
     /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
     pub(super) fn with_lost_nodes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0932);

@@ -75,6 +75,9 @@ impl World {
             NodeEvent::Reached(mark) => {
                 self.counters.folds += u64::from(*mark == Mark::FoldAgreed);
                 self.queries.walks += u64::from(*mark == Mark::LeafWalked);
+                if *mark == Mark::TransferCursorStored {
+                    self.interrupt_transfer(node);
+                }
                 false
             }
             NodeEvent::Minted {

@@ -263,6 +263,10 @@ pub enum Mark {
     RequestPostponed,
     /// A page of a transfer has more records than the node merges at a time.
     PageMergedInParts,
+    /// The node stores a checkpoint with a cursor in the middle of a transfer.
+    TransferCursorStored,
+    /// A transfer begins at such a cursor.
+    TransferResumed,
     /// A read asked a fallback, but then got its quorum from the owners, and now waits for a read repair.
     ReadOutranFallback,
     /// Two replicas compare a wide Merkle leaf by the sums of its chunks.

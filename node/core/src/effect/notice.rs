@@ -10,7 +10,7 @@ use crate::{
     message::RpcId,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Done, OpHandle, Stored},
-    storage::{RecordKey, Unreadable, Write, gap::Loss},
+    storage::{RecordKey, Ticket, Unreadable, Write, gap::Loss},
 };
 
 /// The result of a read, for the operation that needs it.
@@ -35,7 +35,12 @@ pub(crate) enum Notice {
     /// A repair that the operation waits for has ended.
     Repaired(Repaired),
     /// A page of this node's records that the operation has asked for.
-    Page(Result<Vec<(Bytes, Bytes)>, Unreadable>),
+    Page {
+        ticket: Ticket,
+        records: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        /// True if the scan has stopped before the end of its range.
+        more: bool,
+    },
     /// The answer to a read that the operation has started, with the number that it gave that read.
     Answered(usize, Box<Response>),
     /// A queued waiter or page of a feed has got its permit to read.
@@ -63,8 +68,13 @@ pub(crate) struct Repaired {
 /// An internal event that one component of the node reports, and on which other components must act.
 #[derive(Debug)]
 pub(crate) enum InternalEvent {
-    /// A page of a transfer has been merged; its size in bytes.
-    Received(u64),
+    /// A transfer has stored a page, and all before it.
+    PageStored {
+        transfer: OpHandle,
+        bytes: u64,
+        /// The store key at which the next page begins; `None` after the last page.
+        next: Option<Bytes>,
+    },
     /// A transfer is complete.
     Pulled(OpHandle),
     /// A handoff has ended.

@@ -5,13 +5,17 @@
 //! last transfer.
 //!
 //! - `plan` says which ranges are pulled, and from whom.
-//! - `queue` says which transfers run now, and keeps their progress.
-//! - `pull` runs one transfer, page by page, and keeps its position in the range.
-//! - `merge` stores one page.
+//! - `queue` says which transfers run now.
+//! - `progress` keeps the cursors of one plan, and says which of them outlast a restart or an epoch.
+//! - `pull` runs one transfer: a pipeline of `fetch`, which gets the pages, and `merge`, which stores them.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).
 
+mod fetch;
 mod merge;
 pub(crate) mod plan;
+mod progress;
 pub(crate) mod pull;
 pub(crate) mod queue;
+#[cfg(test)]
+mod tests;

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, Placement, RingEpoch, Token};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -24,8 +24,8 @@ use crate::{
 
 /// A page ends with the row that brings it to this many bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-/// The same for a transfer, which shares its link with other background work.
-pub(crate) const TRANSFER_PAGE_BYTES: usize = 256 << 10;
+/// The most records that a node scans for one page of a transfer.
+pub(crate) const TRANSFER_PAGE_RECORDS: usize = 4_096;
 
 /// Asks for the first rows of a range. The reply is a [`RangePage`] or a [`PageRefusal`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +105,10 @@ pub enum RangeKind {
     Transfer {
         /// The hashes of the records that the new owner has already. They are left out.
         held: BTreeSet<u64>,
+        /// The placements whose records the new owner does not need in this range. They are left out too.
+        unwanted: Vec<Placement>,
+        /// The source stops its scan after about this many bytes.
+        bytes_max: usize,
     },
     /// For an operator: quarantined records, as they are stored.
     Quarantine,

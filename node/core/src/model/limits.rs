@@ -43,6 +43,8 @@ pub struct Limits {
     pub damages_max: usize,
     /// Pages that this node reads at once for listings (`scans`), and for transfers (`transfer_reads`).
     pub scans_max: usize,
+    /// A page of a transfer ends with the record that brings it to this many bytes. A node holds up to 64.
+    pub transfer_page_bytes: usize,
     /// Records that a replica reads for one page of a key listing. Reading more would outlast the
     /// coordinator's timeout.
     pub listing_records_max: usize,
@@ -145,6 +147,7 @@ impl Default for Limits {
             recoveries_max: 64,
             damages_max: 4_096,
             scans_max: 64,
+            transfer_page_bytes: 1 << 20,
             listing_records_max: 50_000,
             listing_bytes_max: 32 << 20,
             query_records_max: 10_000,

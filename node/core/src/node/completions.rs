@@ -178,8 +178,15 @@ impl Parts {
             }
             Some(Purpose::Derived) => self.derived().on_page_scanned(cx, ticket, &page, more),
             Some(Purpose::Comparison(handle)) => {
-                self.operations
-                    .deliver_notice(cx, handle, Notice::Page(page));
+                self.operations.deliver_notice(
+                    cx,
+                    handle,
+                    Notice::Page {
+                        ticket,
+                        records: page,
+                        more,
+                    },
+                );
             }
             Some(Purpose::Cleanup) => {
                 self.rebalance

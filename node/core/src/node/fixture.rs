@@ -48,7 +48,7 @@ use crate::{
     node::{Node, Options, StoredRing},
     runtime::context::Shared,
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, Write,
+        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write,
         format::{self, Record},
         identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
@@ -82,6 +82,10 @@ pub(crate) struct Fixture {
     pub(crate) scanned: BTreeMap<BucketId, usize>,
     /// True if `hold_disk` withholds the completions of reads as well.
     pub(crate) holds_reads: bool,
+    /// True while scans of records fail.
+    pub(crate) fails_scans: bool,
+    /// The store commands so far, if the test wants them.
+    pub(crate) store_log: Option<Vec<Command>>,
     /// Peers that are down, and answer nothing.
     down: BTreeSet<NodeId>,
     /// How often the test has restarted the stopped peers.
@@ -194,6 +198,8 @@ impl Fixture {
             held: None,
             is_disk_full: false,
             holds_reads: false,
+            fails_scans: false,
+            store_log: None,
             scanned: BTreeMap::new(),
             down: BTreeSet::new(),
             returns: 0,
@@ -469,7 +475,24 @@ impl Fixture {
     }
 
     fn execute(&mut self, command: Command) {
+        if let Some(log) = &mut self.store_log {
+            log.push(command.clone());
+        }
         let completion = match command {
+            Command::Scan {
+                ticket,
+                table: Table::Objects,
+                ..
+            } if self.fails_scans => {
+                let items = Err(Unreadable {
+                    reason: "damaged".to_owned(),
+                });
+                Completion::Scanned {
+                    ticket,
+                    items,
+                    more: false,
+                }
+            }
             Command::Read {
                 ticket, table, key, ..
             } => {

@@ -90,7 +90,7 @@ impl Parts {
             lags: SiteLags::new(stored.agreed.as_ref(), now),
             gc: TombstoneGc::new(now),
             directory: Directory::new(identity, now),
-            rebalance: RingChange::new(stored, &cluster.config, &identity, options.me, now),
+            rebalance: RingChange::new(stored, cluster, &identity, now),
             damage_totals: DamageTotals::default(),
             compaction_wished: 0,
             next_upkeep: now + UPKEEP_INTERVAL,

@@ -160,7 +160,15 @@ impl Parts {
         let operations = &mut self.operations;
         let directory = &mut self.directory;
         match event {
-            InternalEvent::Received(bytes) => self.rebalance.transfers.count_received_bytes(bytes),
+            InternalEvent::PageStored {
+                transfer,
+                bytes,
+                next,
+            } => {
+                self.rebalance
+                    .transfers
+                    .on_page_stored(&mut shared.cx(), transfer, bytes, next);
+            }
             InternalEvent::Pulled(handle) => {
                 self.rebalance
                     .on_transfer_done(&mut shared.cx(), operations, directory, handle);

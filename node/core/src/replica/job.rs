@@ -249,6 +249,8 @@ pub(crate) struct Merge {
     pub(crate) gc_epoch: GcEpoch,
     /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
+    /// True if a [watch](super::absence) has just proved that the store lacks the key. It is then not read.
+    pub(crate) is_known_absent: bool,
 }
 
 impl Merge {
@@ -262,6 +264,7 @@ impl Merge {
             recovers: None,
             gc_epoch,
             may_vote: false,
+            is_known_absent: false,
         }
     }
 

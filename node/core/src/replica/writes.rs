@@ -35,6 +35,7 @@ impl Replica {
         );
         let table = location.table();
         let key = location.store_key();
+        self.tell_watches(location, &key);
         let new = entry.latest.bytes();
         let mut writes = match new {
             // A hint is stored whole. It lives briefly, and is read to be sent.

@@ -425,12 +425,13 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
         .ok_or(CorruptRecord::Malformed)
 }
 
-/// Decodes a record, or the outline and the base of a [`Delta`]. The base of a whole record is empty.
-///
-/// # Errors
-///
-/// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
-pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock), CorruptRecord> {
+/// True if a record has the right checksums. That is much cheaper than decoding it.
+pub(crate) fn is_intact(key: &RecordKey, bytes: &[u8]) -> bool {
+    verify_checksums(key, bytes).is_ok()
+}
+
+/// Returns the flags and the layout of an intact record.
+fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout), CorruptRecord> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Err(CorruptRecord::NotARecord);
     };
@@ -446,6 +447,16 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     if u32::from_le_bytes(crc) != checksum(key, head) || !division.has_intact_pieces(bytes) {
         return Err(CorruptRecord::Checksum);
     }
+    Ok((flags, division))
+}
+
+/// Decodes a record, or the outline and the base of a [`Delta`]. The base of a whole record is empty.
+///
+/// # Errors
+///
+/// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
+pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock), CorruptRecord> {
+    let (flags, division) = verify_checksums(key, bytes)?;
     let mut pieces = division
         .pieces
         .into_iter()

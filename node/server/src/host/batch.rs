@@ -19,14 +19,11 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{Frame, Limit, Request, Response};
+use quorate_wire::{Frame, Request};
 use tokio::sync::oneshot;
 
 use super::{Host, HostState, Outgoing, PendingResponse, Recipient};
-use crate::net::{
-    buffers::{refuse_for_memory, reserve_with_timeout},
-    codec::{ANSWER_PARTS, ClientBatch, decode_messages},
-};
+use crate::net::codec::{ClientBatch, decode_messages};
 
 /// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
 const INPUTS_MAX: usize = batch::MESSAGES_MAX;
@@ -154,45 +151,5 @@ impl Host {
             answer,
             write,
         }
-    }
-
-    /// Runs requests in batches, each once there is memory for its answers. Returns these in the same order.
-    pub(crate) async fn reserve_and_submit_batch(
-        self: &Arc<Self>,
-        requests: Vec<Request>,
-        from: &Principal,
-    ) -> Vec<Result<Response, oneshot::error::RecvError>> {
-        let pool = self.buffers.answers.of(&from.name);
-        let mut answers = Vec::with_capacity(requests.len());
-        let mut requests = requests.into_iter();
-        while !requests.as_slice().is_empty() {
-            let mut batch = Vec::new();
-            let mut expected = 0;
-            while batch.len() < INPUTS_MAX
-                && expected <= pool.max() / ANSWER_PARTS
-                && let Some(request) = requests.next()
-            {
-                expected += self.buffers.sizes.estimate(&request);
-                batch.push(request);
-            }
-            let Some(_expected) = reserve_with_timeout(&pool, expected).await else {
-                // The later requests would each wait as long again.
-                for _ in 0..batch.len() + requests.len() {
-                    answers.push(Ok(Response::Error(refuse_for_memory(
-                        Limit::AnswerBytes,
-                        &self.metrics,
-                    ))));
-                }
-                break;
-            };
-            for pending in self.submit_batch(batch, from) {
-                let answer = pending.await;
-                answers.push(answer.map(|response| {
-                    self.buffers
-                        .charge_response(&from.name, &pool, response, &self.metrics)
-                }));
-            }
-        }
-        answers
     }
 }

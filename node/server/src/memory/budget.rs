@@ -159,6 +159,7 @@ impl MemoryBudget {
             request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
             replica_keys_max: self.fraction(32 * KIB, usual.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
+            transfer_page_bytes: self.fraction(KIB, usual.transfer_page_bytes),
             // A hit in this cache needs no other thread, so it gets more than the block cache.
             recent_bytes_max: self.cache_bytes() / 4 * 3,
             waiters_max: self.fraction(32 * KIB, 131_072),

@@ -31,7 +31,7 @@ use crate::{
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write, checkpoint,
         gap::Loss,
         gc_epochs::META_GC_EPOCHS_KEY,
         identity::state::Lifecycle,
@@ -176,6 +176,7 @@ impl Directory {
             let gc_epochs = &mut cx.replica.gc_epochs;
             gc_epochs.clear_left_ring();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
+            writes.push(checkpoint::delete());
             writes.push(quarantine::end());
         }
         self.write_quarantine(cx, writes, then);

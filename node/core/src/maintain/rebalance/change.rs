@@ -14,9 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Placement, Staged};
+use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
 
 use crate::{
+    cluster::Cluster,
     maintain::{
         rebalance::{
             cleanup::Cleanup,
@@ -60,8 +61,8 @@ pub(crate) struct RingChange {
     pub(super) reported_clean: bool,
     /// Until when progress reports go to all members, because `reported_clean` has changed.
     pub(super) broadcast_until: Instant,
-    /// The hash of the ring, and the placements, for which a rebuild was planned.
-    pub(super) rebuild_planned_for: Option<(u128, Vec<Placement>)>,
+    /// The epoch for which a rebuild was planned.
+    pub(super) rebuild_planned_for: Option<RingEpoch>,
     /// Since when this node has waited to propose the data directories of a new cluster's members.
     pub(super) founders_since: Option<Instant>,
     pub(super) refill: Refill,
@@ -74,11 +75,11 @@ pub(crate) struct RingChange {
 impl RingChange {
     pub(crate) fn new(
         stored: StoredRing,
-        config: &ClusterConfig,
+        cluster: &Cluster,
         identity: &Identity,
-        me: NodeId,
         now: Instant,
     ) -> Self {
+        let config = &cluster.config;
         let next = config.epoch.get() + 1;
         let acceptor = match stored.acceptor.as_ref().map(Acceptor::from_bytes) {
             None => Some(Acceptor::new(next)),
@@ -108,7 +109,7 @@ impl RingChange {
             postponed: VecDeque::new(),
             fenced: BTreeMap::new(),
             refused: Vec::new(),
-            transfers: TransferQueue::resume(config, me, identity.uuid, stored.pulled.as_deref()),
+            transfers: TransferQueue::resume(cluster, identity.uuid, stored.pulled.as_deref()),
             cleanup: (!is_clean).then(Cleanup::new),
             reported_clean: is_clean,
             broadcast_until: now,

@@ -9,10 +9,7 @@ use quorate_ring::ClusterConfig;
 use super::{change::RingChange, cleanup::Cleanup, refill::Refill};
 use crate::{
     effect::notice::HandoffOutcome,
-    maintain::{
-        lifecycle::directory::Directory,
-        transfer::plan::{self, Reason},
-    },
+    maintain::{lifecycle::directory::Directory, transfer::plan::Reason},
     replica::OpHandle,
     runtime::{context::Cx, operation::Operations},
     storage::{Ticket, Unreadable},
@@ -29,11 +26,7 @@ impl RingChange {
         let config = &cx.cluster.config;
         let me = cx.cluster.me;
         self.transfers.reset_for_new_epoch(operations);
-        self.transfers.replace_plan(
-            operations,
-            Reason::RingChange,
-            plan::ring_change(config, me),
-        );
+        self.transfers.plan_ring_change(cx, operations);
         if !before.suspends(me) {
             // Only transfers after the suspension count: until then, writes could rely on the lost copies.
             self.cancel_rebuild(operations);
@@ -47,11 +40,9 @@ impl RingChange {
 
     /// Begins all transfers and the cleanup again, because this node's records are no longer trusted.
     pub(crate) fn restart_moves(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
-        let transfers = plan::ring_change(&cx.cluster.config, cx.cluster.me);
-        self.transfers
-            .replace_plan(operations, Reason::RingChange, transfers);
+        self.transfers.clear(operations);
+        self.transfers.plan_ring_change(cx, operations);
         self.cancel_rebuild(operations);
-        self.transfers.cancel_plan(operations, Reason::Refill);
         self.refill = Refill::default();
         self.cleanup = Some(Cleanup::new());
     }
@@ -77,7 +68,7 @@ impl RingChange {
         directory: &mut Directory,
         handle: OpHandle,
     ) {
-        if self.transfers.complete_transfer(cx, handle) == Some(Reason::RingChange) {
+        if self.transfers.end_transfer(handle) == Some(Reason::RingChange) {
             self.report_soon(cx.now.mono);
         }
         if !cx.replica.is_quarantining() {

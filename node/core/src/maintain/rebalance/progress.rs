@@ -101,7 +101,7 @@ impl RingChange {
             staged: xxh3_64(&self.staged.to_bytes()),
             done: count(pulled.done),
             total: count(pulled.total),
-            bytes: self.transfers.epoch_bytes,
+            bytes: pulled.bytes,
             disk_bytes: cluster.host_status.disk_bytes,
             disk_free: cluster.host_status.disk_free,
             clean: self.is_clean() && !waits,

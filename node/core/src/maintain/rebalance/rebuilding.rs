@@ -129,16 +129,17 @@ impl RingChange {
     /// lists its data directory as valid.
     fn rebuild(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, config: &ClusterConfig) {
         let node = cx.cluster.me;
-        let placements = cx.cluster.catalogue.placements();
-        let current = Some((config.ring.hash(), placements.clone()));
-        if self.rebuild_planned_for != current {
-            self.rebuild_planned_for = current;
-            let transfers = plan::rebuild(&config.ring, node, &placements);
-            cx.out.event(Event::Rebuilding {
-                transfers: transfers.len(),
-            });
+        let planned_for = self.rebuild_planned_for.replace(config.epoch);
+        if planned_for != Some(config.epoch) {
+            let transfers = plan::rebuild(&config.ring, node, &cx.cluster.catalogue.placements());
             self.transfers
-                .replace_plan(operations, Reason::Rebuild, transfers);
+                .replace_plan(cx, operations, Reason::Rebuild, transfers);
+        }
+        if planned_for.is_none() {
+            let progress = self.transfers.progress(Reason::Rebuild);
+            cx.out.event(Event::Rebuilding {
+                transfers: progress.total - progress.done,
+            });
         }
         if !self.transfers.is_complete(Reason::Rebuild) {
             self.transfers

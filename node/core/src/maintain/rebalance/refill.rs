@@ -64,7 +64,7 @@ impl Refill {
             let placements = cluster.catalogue.placements();
             let transfers =
                 plan::refill(&cluster.config.ring, cluster.me, &placements, &cluster.gaps);
-            queue.replace_plan(operations, Reason::Refill, transfers);
+            queue.replace_plan(cx, operations, Reason::Refill, transfers);
         }
         if queue.is_complete(Reason::Refill) {
             // An earlier scan may miss the refetched records, and only the gap tells its reader so.

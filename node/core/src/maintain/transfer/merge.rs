@@ -1,23 +1,34 @@
-//! Merges the pages of one transfer into the local replica.
+//! Merges the pages of one transfer into the local replica, a slice at a time.
 //!
-//! Each record is an ordinary job of the replica. Only a few run at once, because the replica limits how
-//! many keys may have work in progress. Merging a page twice is harmless.
+//! Each record is an ordinary job of the replica, with all its checks. The jobs of a slice share one write of
+//! the store, and keys that are known absent are not read. Merging a page twice is harmless.
 
-use std::collections::VecDeque;
+use std::{collections::BTreeMap, vec};
 
-use quorate_ring::{NodeId, Token};
+use bytes::Bytes;
+use quorate_ring::NodeId;
 
-use super::plan::Reason;
 use crate::{
     effect::event::{Event, Mark},
-    message::range::TransferredRecord,
-    replica::{Done, Job, Merge, OpHandle, Refusal},
+    message::range::Row,
+    model::gc_epoch::GcEpoch,
+    replica::{Caller, Done, Job, Location, Merge, OpHandle, Refusal, absence::Watch},
     runtime::context::Cx,
-    storage::format,
+    storage::{RecordKey, format, gc_epochs::slot_of},
 };
 
-/// Maximum number of records that are merged at once.
-const MERGES_MAX: usize = 8;
+/// A page that has arrived.
+#[derive(Debug)]
+pub(super) struct Page {
+    /// The records that the replica has not got yet.
+    pub(super) rows: vec::IntoIter<Row>,
+    /// The source's GC epochs by slot, from before it read the records.
+    pub(super) gc_epochs: BTreeMap<u8, GcEpoch>,
+    pub(super) watch: Watch,
+    pub(super) bytes: u64,
+    /// The store key at which the next page begins; `None` for the last page.
+    pub(super) next: Option<Bytes>,
+}
 
 /// How far the merge of a page has come.
 #[derive(Clone, Copy, Debug)]
@@ -29,96 +40,100 @@ pub(super) enum Merged {
     Refused,
 }
 
-/// Merges one page at a time.
+/// The second stage of a transfer.
 #[derive(Debug)]
 pub(super) struct PageMerger {
     /// The operation that hears of the end of each job.
     handle: OpHandle,
-    reason: Reason,
     source: NodeId,
-    waiting: VecDeque<TransferredRecord>,
     in_flight: usize,
-    /// How many records are merged at once. It halves after a refused page: with a limit of the replica below
-    /// it, the end of a page would be refused every time.
-    window: usize,
+    /// How many records of the current slice have met no limit.
+    taken: usize,
+    /// The length of a slice. After a refusal it is what the replica has taken: otherwise the end of a slice
+    /// could be refused every time. It doubles with each stored page.
+    slice_keys: usize,
     is_refused: bool,
 }
 
 impl PageMerger {
-    pub(super) const fn new(handle: OpHandle, reason: Reason, source: NodeId) -> Self {
+    pub(super) fn new(cx: &Cx<'_>, handle: OpHandle, source: NodeId) -> Self {
         Self {
             handle,
-            reason,
             source,
-            waiting: VecDeque::new(),
             in_flight: 0,
-            window: MERGES_MAX,
+            taken: 0,
+            slice_keys: cx.limits.slice_keys(),
             is_refused: false,
         }
     }
 
-    /// Begins a page. The previous one must not be pending.
-    pub(super) fn begin_page(
-        &mut self,
-        cx: &mut Cx<'_>,
-        records: Vec<TransferredRecord>,
-    ) -> Merged {
-        if records.len() > MERGES_MAX {
-            cx.out.event(Event::Reached(Mark::PageMergedInParts));
-        }
-        self.waiting = records.into();
-        self.is_refused = false;
-        self.advance(cx)
-    }
-
-    /// Handles the end of one record's merge.
-    pub(super) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &Done) -> Merged {
+    /// Handles the end of one record's merge. Returns true if it was the last of its slice.
+    pub(super) fn on_job_done(&mut self, done: &Done) -> bool {
         // Only these refusals are temporary. A record that can never be merged is left out.
         self.is_refused |= matches!(
             done,
             Done::Refused(Refusal::Limit(_) | Refusal::StaleGcEpoch)
         );
-        self.in_flight = self.in_flight.saturating_sub(1);
-        self.advance(cx)
+        self.taken += usize::from(!matches!(done, Done::Refused(Refusal::Limit(_))));
+        self.in_flight -= 1;
+        self.in_flight == 0
     }
 
-    fn advance(&mut self, cx: &mut Cx<'_>) -> Merged {
-        while self.in_flight < self.window
-            && let Some(item) = self.waiting.pop_front()
-        {
-            self.submit_merge(cx, item);
+    /// Submits the next slice of the page, unless one is in progress.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> Merged {
+        while self.in_flight == 0 {
+            if std::mem::take(&mut self.is_refused) {
+                self.slice_keys = self.taken.max(1);
+                return Merged::Refused;
+            }
+            if page.rows.len() == 0 {
+                self.slice_keys = (self.slice_keys * 2).min(cx.limits.slice_keys());
+                return Merged::Complete;
+            }
+            if page.rows.len() > self.slice_keys {
+                cx.out.event(Event::Reached(Mark::PageMergedInParts));
+            }
+            self.taken = 0;
+            cx.together(|cx| {
+                while self.in_flight < self.slice_keys
+                    && !self.is_refused
+                    && let Some(row) = page.rows.next()
+                {
+                    self.submit_merge(cx, page, row);
+                }
+            });
         }
-        if self.in_flight > 0 {
-            return Merged::Pending;
-        }
-        if self.is_refused {
-            self.window = self.window.div_ceil(2);
-            return Merged::Refused;
-        }
-        Merged::Complete
+        Merged::Pending
     }
 
-    fn submit_merge(&mut self, cx: &mut Cx<'_>, item: TransferredRecord) {
-        let cluster = cx.cluster;
-        let token = Token::new(item.key.token);
-        let is_needed = |placement| {
-            self.reason
-                .needs_token(&cluster.config, cluster.me, token, placement)
-        };
-        let placement = cluster.catalogue.placement(item.key.bucket);
-        if !placement.is_none_or(is_needed) || cluster.catalogue.is_dropped(item.key.bucket) {
+    fn submit_merge(&mut self, cx: &mut Cx<'_>, page: &Page, row: Row) {
+        let is_live = |key: &RecordKey| !cx.cluster.catalogue.is_dropped(key.bucket);
+        let Some(key) = RecordKey::parse(&row.key).filter(is_live) else {
             return;
-        }
-        let Ok(decoded) = format::decode(&item.key, &item.record) else {
+        };
+        let Ok(decoded) = format::decode(&key, &row.record) else {
             cx.out.event(Event::DamagedMessage { from: self.source });
-            self.is_refused = true;
+            // With the right checksum, the source's own copy is malformed, and would come again.
+            self.is_refused |= !format::is_intact(&key, &row.record);
             return;
         };
-        if item.gc_epoch < cx.replica.gc_epoch(item.key.token) {
-            cx.send_gc_epoch(self.source, item.key.token);
+        let gc_epoch = page
+            .gc_epochs
+            .get(&slot_of(key.token))
+            .copied()
+            .unwrap_or_default();
+        if gc_epoch < cx.replica.gc_epoch(key.token) {
+            cx.send_gc_epoch(self.source, key.token);
         }
-        let job = Job::Merge(Merge::of(decoded, item.record, item.gc_epoch));
+        let mut merge = Merge::of(decoded, row.record, gc_epoch);
+        merge.is_known_absent =
+            cx.replica
+                .prove_absent(&page.watch, &cx.cluster.gaps, &key, &row.key);
         self.in_flight += 1;
-        cx.submit(self.handle, &item.key, job);
+        cx.submit_for(
+            Caller::Item(self.handle, 0),
+            Location::own(key),
+            Job::Merge(merge),
+        );
     }
 }

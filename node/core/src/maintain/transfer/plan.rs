@@ -4,6 +4,7 @@
 //! the node's own site come first, so that remote sites send only what it lacks.
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::gap::Gap;
 
@@ -37,7 +38,7 @@ impl Reason {
     }
 }
 
-/// The tokens `first..=last`, to be pulled from one node.
+/// The tokens `first..=last`, to be pulled from one node. The same placements are needed for all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) first: u64,
@@ -52,8 +53,12 @@ impl Transfer {
 }
 
 /// Plans a ring change: each partition that `me` [`must_pull`], from each old owner that was not declared
-/// dead. Empty unless data is moving.
-pub(crate) fn ring_change(config: &ClusterConfig, me: NodeId) -> Vec<Transfer> {
+/// dead. Empty unless data is moving. `placements` are those of the buckets, which stay during a move.
+pub(crate) fn ring_change(
+    config: &ClusterConfig,
+    me: NodeId,
+    placements: &[Placement],
+) -> Vec<Transfer> {
     let mut transfers = Vec::new();
     let (Some(old), Phase::Moving, Some(member)) =
         (&config.old, config.phase, config.ring.member(me))
@@ -65,14 +70,11 @@ pub(crate) fn ring_change(config: &ClusterConfig, me: NodeId) -> Vec<Transfer> {
     } else {
         old
     };
-    // The buckets are not known here, so every placement counts.
-    let plain = (1..=old.replicas_max().max(config.ring.replicas_max())).map(Placement::new);
-    let placements: Vec<_> = plain.chain(old.rules().keys().copied()).collect();
     for partition in (0..finer.partitions().count()).map(Partition) {
         let (first, last) = finer.partitions().tokens(partition).into_inner();
         let token = Token::new(first);
         let mut sources = Vec::new();
-        for &placement in &placements {
+        for &placement in placements {
             if !must_pull(config, me, token, placement) {
                 continue;
             }
@@ -87,8 +89,14 @@ pub(crate) fn ring_change(config: &ClusterConfig, me: NodeId) -> Vec<Transfer> {
             }
         }
         sources.sort_by_key(|source| {
-            old.member(*source)
-                .is_none_or(|source| source.site != member.site)
+            let is_remote = old
+                .member(*source)
+                .is_none_or(|source| source.site != member.site);
+            // Those that own nothing come first, while this node has nothing to compare.
+            let is_owner = placements
+                .iter()
+                .any(|placement| old.owners(token, *placement).contains(source));
+            (is_remote, is_owner)
         });
         transfers.extend(sources.into_iter().map(|source| Transfer {
             first,
@@ -124,9 +132,12 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
     let count = ring.partitions().count();
     let joined_max = count.div_ceil(PARTS_MIN);
     let mut transfers: Vec<Transfer> = Vec::new();
-    let mut sources: Vec<_> = ring.members().iter().collect();
-    sources.sort_by_key(|source| ring.member(me).is_some_and(|me| me.site != source.site));
-    let sources = sources.into_iter().map(|member| member.id);
+    let owned = |partition| {
+        placements
+            .iter()
+            .map(move |placement| ring.partition_owners(partition, *placement).contains(&me))
+    };
+    let sources = ring.members().iter().map(|member| member.id);
     for source in sources.filter(|source| *source != me) {
         let mut joined = 0;
         for partition in (0..count).map(Partition) {
@@ -141,6 +152,7 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
                 && previous.source == source
                 && previous.last.checked_add(1) == Some(first)
                 && joined < joined_max
+                && owned(partition).eq(owned(Partition(partition.0 - 1)))
             {
                 previous.last = last;
                 joined += 1;
@@ -154,6 +166,12 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
             }
         }
     }
+    // The first source of a range sends nearly all of it. So the sources take that place by lot.
+    let site = |node| ring.member(node).map(|member| &member.site);
+    transfers.sort_by_cached_key(|&Transfer { first, source, .. }| {
+        let lot = xxh3_64(&(first ^ source.get()).to_le_bytes());
+        (site(source) != site(me), first, lot)
+    });
     transfers
 }
 
@@ -196,6 +214,9 @@ mod tests {
         }
         let ring = Plan::new(&config, &staged, Placement::new(3)).unwrap().ring;
         let moving = config.moving(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
-        assert_eq!(ring_change(&moving, NodeId::of_name("n1")).len(), 2 * 16);
+        assert_eq!(
+            ring_change(&moving, NodeId::of_name("n1"), &[Placement::new(3)]).len(),
+            2 * 16
+        );
     }
 }

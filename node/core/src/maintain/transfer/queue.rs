@@ -4,46 +4,52 @@
 //! source at a time, so that the next source sends only what is still missing. A transfer whose source
 //! becomes unreachable keeps its position in the range, and holds up no other.
 //!
-//! A ring change resumes from a checkpoint after a restart. A rebuild or a refill begins again.
+//! A ring change and a rebuild resume from a checkpoint after a restart. A refill is short, and begins again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use bytes::{Buf as _, BufMut as _};
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, RingEpoch};
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::JobProgress;
 
 use super::{
     plan::{self, Reason, Transfer},
+    progress::Plan,
     pull::{PullOp, pulls_max},
 };
 use crate::{
-    effect::outbox::Continuation,
+    cluster::Cluster,
+    effect::{
+        event::{Event, Mark},
+        outbox::Continuation,
+    },
     replica::OpHandle,
     runtime::{
         context::Cx,
         operation::{Flow, Operations},
     },
-    storage::{Write, ring::META_PULLED_KEY},
+    storage::checkpoint::Checkpoint,
 };
 
-/// Number of transfers between two checkpoints.
-const CHECKPOINT_EVERY: usize = 16;
+/// A checkpoint is due after this many pages, or with the first page after this time.
+const CHECKPOINT_PAGES: usize = 16;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The transfers that a node has planned, at most one plan for each reason.
 #[derive(Debug)]
 pub(crate) struct TransferQueue {
     plans: BTreeMap<Reason, Plan>,
     running: BTreeMap<OpHandle, Running>,
-    /// Bytes received under the current cluster configuration.
-    pub(crate) epoch_bytes: u64,
+    /// The checkpoint of an earlier process. A rebuild is planned only some time after the start.
+    inherited: Option<Checkpoint>,
+    pages_since_checkpoint: usize,
+    checkpoint_at: Instant,
     /// Bytes received since this process started.
     pub(crate) total_bytes: u64,
-}
-
-#[derive(Debug)]
-struct Plan {
-    total: usize,
-    /// The transfers that wait or run, by their number in the plan.
-    unfinished: BTreeMap<u32, Transfer>,
 }
 
 #[derive(Debug)]
@@ -58,37 +64,71 @@ struct Running {
 pub(crate) struct PlanProgress {
     pub(crate) done: usize,
     pub(crate) total: usize,
+    /// The bytes received, also by earlier processes.
+    pub(crate) bytes: u64,
 }
 
 impl TransferQueue {
-    /// Returns the queue of a node that starts: what is left of the ring change in `config`, if any.
+    /// Returns the queue of a node that starts: what is left of its ring change, if any.
     pub(crate) fn resume(
-        config: &ClusterConfig,
-        me: NodeId,
+        cluster: &Cluster,
         directory: NodeUuid,
         checkpoint: Option<&[u8]>,
     ) -> Self {
-        let mut plan = Plan::new(plan::ring_change(config, me));
-        if let Some(checkpoint) = checkpoint {
-            plan.restore(config.epoch, directory, checkpoint);
+        let inherited = checkpoint.and_then(Checkpoint::decode);
+        let transfers =
+            plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
+        let mut plan = Plan::new(cluster, Reason::RingChange, transfers);
+        if let Some(checkpoint) = &inherited {
+            plan.restore(cluster, directory, checkpoint);
         }
         Self {
             plans: BTreeMap::from([(Reason::RingChange, plan)]),
             running: BTreeMap::new(),
-            epoch_bytes: 0,
+            inherited,
+            pages_since_checkpoint: 0,
+            checkpoint_at: cluster.now.mono,
             total_bytes: 0,
         }
     }
 
-    /// Replaces the plan for `reason`. Starts nothing.
+    /// Plans the ring change of the current configuration, if there is one.
+    pub(crate) fn plan_ring_change(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
+        let cluster = cx.cluster;
+        let transfers =
+            plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
+        self.replace_plan(cx, operations, Reason::RingChange, transfers);
+    }
+
+    /// Replaces the plan for `reason`, and keeps the cursors that still hold. Starts nothing.
     pub(crate) fn replace_plan(
         &mut self,
+        cx: &Cx<'_>,
         operations: &mut Operations,
         reason: Reason,
         transfers: Vec<Transfer>,
     ) {
+        let directory = cx.replica.identity().uuid;
+        let mut plan = Plan::new(cx.cluster, reason, transfers);
+        let latest = self
+            .plans
+            .get(&reason)
+            .map(|old| old.checkpoint(cx.cluster.me, directory));
+        if let Some(checkpoint) = latest.as_ref().or(self.inherited.as_ref())
+            && reason != Reason::Refill
+        {
+            plan.restore(cx.cluster, directory, checkpoint);
+        }
         self.cancel_plan(operations, reason);
-        self.plans.insert(reason, Plan::new(transfers));
+        self.plans.insert(reason, plan);
+    }
+
+    /// Forgets all plans and cursors, because the records that they have brought are no longer trusted. The
+    /// quarantine deletes the stored checkpoint.
+    pub(crate) fn clear(&mut self, operations: &mut Operations) {
+        self.reset_for_new_epoch(operations);
+        self.plans.clear();
+        self.inherited = None;
     }
 
     /// Forgets the plan for `reason`, and cancels its transfers. Merged records stay.
@@ -105,7 +145,6 @@ impl TransferQueue {
     /// Cancels the running transfers, which are valid under one cluster configuration only. They stay in
     /// their plans.
     pub(crate) fn reset_for_new_epoch(&mut self, operations: &mut Operations) {
-        self.epoch_bytes = 0;
         while let Some((handle, _)) = self.running.pop_first() {
             operations.reschedule_or_remove(handle, Flow::Over);
         }
@@ -140,7 +179,8 @@ impl TransferQueue {
                 continue;
             }
             let handle = cx.out.new_handle();
-            operations.register(handle, PullOp::start(cx, handle, reason, transfer));
+            let cursor = plan.cursors.get(&number).cloned();
+            operations.register(handle, PullOp::start(cx, handle, reason, transfer, cursor));
             self.running.insert(
                 handle,
                 Running {
@@ -153,27 +193,46 @@ impl TransferQueue {
         }
     }
 
-    /// Counts the bytes of a page that a transfer has received.
-    pub(crate) const fn count_received_bytes(&mut self, bytes: u64) {
-        self.epoch_bytes += bytes;
-        self.total_bytes += bytes;
-    }
-
-    /// Marks a transfer as complete. Returns the reason of its plan if it was the last one.
-    pub(crate) fn complete_transfer(
+    /// Moves a transfer's cursor to the store key `next`; `None` completes the transfer.
+    pub(crate) fn on_page_stored(
         &mut self,
         cx: &mut Cx<'_>,
         handle: OpHandle,
-    ) -> Option<Reason> {
-        let Running { reason, number, .. } = self.running.remove(&handle)?;
-        let plan = self.plans.get_mut(&reason)?;
-        plan.unfinished.remove(&number);
-        if reason == Reason::RingChange && plan.unfinished.len().is_multiple_of(CHECKPOINT_EVERY) {
-            let checkpoint = plan.checkpoint(cx.cluster.config.epoch, cx.replica.identity().uuid);
-            let write = Write::meta(META_PULLED_KEY, checkpoint.into());
-            cx.out.persist(vec![write], Continuation::Nothing);
+        bytes: u64,
+        next: Option<Bytes>,
+    ) {
+        self.total_bytes += bytes;
+        let Some(&Running { reason, number, .. }) = self.running.get(&handle) else {
+            return;
+        };
+        let Some(plan) = self.plans.get_mut(&reason) else {
+            return;
+        };
+        let now = cx.now.mono;
+        plan.advance(number, next);
+        let millionths = plan.millionths_done();
+        plan.meter.advance(now, bytes, millionths);
+        self.pages_since_checkpoint += 1;
+        let is_due = self.pages_since_checkpoint >= CHECKPOINT_PAGES
+            || self.checkpoint_at + CHECKPOINT_INTERVAL <= now
+            || plan.unfinished.is_empty();
+        if is_due && reason != Reason::Refill {
+            self.pages_since_checkpoint = 0;
+            self.checkpoint_at = now;
+            // This write is synced, and with it the pages before it, whatever the node's durability.
+            let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
+            cx.out
+                .persist(vec![checkpoint.to_write()], Continuation::Nothing);
+            if !plan.cursors.is_empty() {
+                cx.out.event(Event::Reached(Mark::TransferCursorStored));
+            }
         }
-        plan.unfinished.is_empty().then_some(reason)
+    }
+
+    /// Frees the place of a complete transfer. Returns the reason of its plan if that is complete too.
+    pub(crate) fn end_transfer(&mut self, handle: OpHandle) -> Option<Reason> {
+        let Running { reason, .. } = self.running.remove(&handle)?;
+        self.is_complete(reason).then_some(reason)
     }
 
     /// True if there is a plan for `reason`, and all its transfers are complete.
@@ -190,7 +249,14 @@ impl TransferQueue {
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
                 done: plan.total - plan.unfinished.len(),
                 total: plan.total,
+                bytes: plan.meter.bytes(),
             })
+    }
+
+    /// Returns bytes done, rate and time left of the plan for `reason`; `None` if it has no transfers.
+    pub(crate) fn job_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
+        let plan = self.plans.get(&reason).filter(|plan| plan.total > 0)?;
+        Some(plan.meter.progress(now))
     }
 
     /// Returns the sources from which the plan for `reason` still has to pull.
@@ -199,63 +265,5 @@ impl TransferQueue {
         plan.flat_map(|plan| plan.unfinished.values())
             .map(|transfer| transfer.source)
             .collect()
-    }
-}
-
-impl Plan {
-    fn new(transfers: Vec<Transfer>) -> Self {
-        Self {
-            total: transfers.len(),
-            unfinished: (0..).zip(transfers).collect(),
-        }
-    }
-
-    /// Encodes the numbers of the complete transfers. They hold for one ring epoch and one data directory.
-    fn checkpoint(&self, epoch: RingEpoch, directory: NodeUuid) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        bytes.put_u64_le(epoch.get());
-        bytes.put_u128_le(directory.get());
-        for number in (0..).take(self.total) {
-            if !self.unfinished.contains_key(&number) {
-                bytes.put_u32_le(number);
-            }
-        }
-        bytes
-    }
-
-    /// Marks the transfers of a checkpoint as complete, unless it is of another epoch or directory.
-    fn restore(&mut self, epoch: RingEpoch, directory: NodeUuid, mut checkpoint: &[u8]) {
-        if checkpoint.try_get_u64_le() == Ok(epoch.get())
-            && checkpoint.try_get_u128_le() == Ok(directory.get())
-        {
-            while let Ok(number) = checkpoint.try_get_u32_le() {
-                self.unfinished.remove(&number);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_checkpoint_holds_only_for_its_epoch_and_its_directory() {
-        let transfer = Transfer {
-            first: 0,
-            last: 9,
-            source: NodeId::of_name("n2"),
-        };
-        let mut plan = Plan::new(vec![transfer; 3]);
-        plan.unfinished.remove(&1);
-        let checkpoint = plan.checkpoint(RingEpoch::new(7), NodeUuid::new(5));
-        let left = |epoch, directory| {
-            let mut plan = Plan::new(vec![transfer; 3]);
-            plan.restore(RingEpoch::new(epoch), NodeUuid::new(directory), &checkpoint);
-            plan.unfinished.into_keys().collect::<Vec<_>>()
-        };
-        assert_eq!(left(7, 5), [0, 2]);
-        assert_eq!(left(8, 5), [0, 1, 2]);
-        assert_eq!(left(7, 6), [0, 1, 2]);
     }
 }

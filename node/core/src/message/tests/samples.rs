@@ -119,6 +119,8 @@ fn range_reads() -> Vec<Message> {
         RangeKind::Inspection,
         RangeKind::Transfer {
             held: [1, u64::MAX].into(),
+            unwanted: vec![Placement::new(2)],
+            bytes_max: 100,
         },
         RangeKind::Quarantine,
     ];

@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Placement};
 
 use crate::{
     message::range::{
-        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row, TRANSFER_PAGE_BYTES,
+        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row, TRANSFER_PAGE_RECORDS,
     },
     model::{gc_epoch::GcEpoch, limits::Limits, versions::digest},
     replica::{Caller, Held, Job, hash::Hasher},
@@ -128,7 +128,11 @@ impl ScanRules {
                 bucket: Some(log.interest.bucket),
                 ..one_scan(ReadPool::Feeds, rows, PAGE_BYTES)
             },
-            RangeKind::Transfer { .. } => one_scan(ReadPool::Transfers, rows, TRANSFER_PAGE_BYTES),
+            RangeKind::Transfer { bytes_max, .. } => one_scan(
+                ReadPool::Transfers,
+                request.limit.clamp(1, TRANSFER_PAGE_RECORDS),
+                cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
+            ),
             RangeKind::Inspection => inspection,
             RangeKind::Quarantine => Self {
                 table: Table::Meta,
@@ -285,10 +289,10 @@ impl<'a> Projection<'a> {
                     .version_set()
                     .map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
-            RangeKind::Transfer { held } => {
+            RangeKind::Transfer { held, unwanted, .. } => {
                 let is_held = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_stored_bytes(store_key, value));
-                if is_held || !self.may_transfer(cx, &record_key()?, value) {
+                if is_held || !self.may_transfer(cx, unwanted, &record_key()?, value) {
                     return None;
                 }
                 row.record = value.clone();
@@ -301,8 +305,21 @@ impl<'a> Projection<'a> {
     }
 
     /// True if the receiver gets this record. It gets a damaged one from the other replicas.
-    fn may_transfer(&self, cx: &mut Cx<'_>, key: &RecordKey, value: &Bytes) -> bool {
-        if format::decode(key, value).is_err() {
+    fn may_transfer(
+        &self,
+        cx: &mut Cx<'_>,
+        unwanted: &[Placement],
+        key: &RecordKey,
+        value: &Bytes,
+    ) -> bool {
+        let is_unwanted = match cx.cluster.catalogue.placement(key.bucket) {
+            Some(placement) => unwanted.contains(&placement),
+            None => cx.cluster.catalogue.is_dropped(key.bucket),
+        };
+        if is_unwanted {
+            return false;
+        }
+        if !format::is_intact(key, value) {
             // The read finds the damage, and starts the recovery.
             cx.submit_for(Caller::Nobody, key, Job::Read);
             return false;

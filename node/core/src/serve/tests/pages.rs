@@ -27,7 +27,11 @@ fn listing(fixture: &Fixture) -> ReadRange {
 }
 
 fn transfer() -> ReadRange {
-    whole(RangeKind::Transfer { held: [].into() })
+    whole(RangeKind::Transfer {
+        held: [].into(),
+        unwanted: Vec::new(),
+        bytes_max: usize::MAX,
+    })
 }
 
 /// Returns a node, and a read of each kind whose caller takes a missing record for never written.

@@ -94,7 +94,7 @@ fn a_source_that_goes_down_holds_up_no_transfer_from_the_others() {
 
 /// Returns how many records the node says it has already.
 fn held(pull: &SentRead) -> usize {
-    let RangeKind::Transfer { held } = &pull.request.kind else {
+    let RangeKind::Transfer { held, .. } = &pull.request.kind else {
         panic!("no transfer: {pull:?}")
     };
     held.len()
@@ -142,6 +142,8 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     for (held, expected) in [(hash ^ 1, 1), (hash, 0)] {
         let kind = RangeKind::Transfer {
             held: [held].into(),
+            unwanted: Vec::new(),
+            bytes_max: usize::MAX,
         };
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
         assert_eq!(page.unwrap().transferred().len(), expected);

@@ -146,6 +146,7 @@ impl ReadOp {
             recovers: self.damage.filter(|_| recovery),
             gc_epoch: self.gc_epoch,
             may_vote: false,
+            is_known_absent: false,
         });
         cx.out.event(Event::ReadRepair {
             replica: node,

@@ -1,0 +1,269 @@
+//! Gets the pages of one transfer from its source, one at a time.
+//!
+//! The node first scans a page of its own records. The keys that this scan covers are a *window*, and no
+//! request reaches beyond it. The scan serves twice. The source gets the hashes of its records, and leaves
+//! those out: so the second source of a range sends next to nothing. And the keys that it has not found are
+//! [known absent](crate::replica::absence). On an empty node, one window covers the whole transfer.
+//!
+//! Pages grow while they arrive quickly, and shrink otherwise, so that a narrow link causes no timeouts.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Placement};
+
+use super::merge::Page;
+use crate::{
+    effect::outbox::Purpose,
+    message::range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+    model::key::successor,
+    replica::{OpHandle, absence::Watch, hash::Hasher},
+    runtime::{context::Cx, gather::Gather, governor::PageWork, operation::Reply},
+    storage::{Bounds, Command, ScanResult, Table, Ticket, scan::StoreRange},
+};
+
+/// The pause before a refused step is repeated.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Pages shrink to their largest size divided by this number.
+const SHRINK_MAX: usize = 32;
+/// Comparing this many records costs about as much as storing one.
+const COMPARISONS_PER_MERGE: usize = 4;
+
+/// A part of the range, and what this node has in it.
+#[derive(Debug)]
+struct Window {
+    keys: StoreRange,
+    watch: Watch,
+    /// False if the cleanup of an earlier ring change may delete a record after the scan has seen it.
+    may_claim: bool,
+    /// The records that no page has covered yet: store key, hash and size.
+    held: Vec<(Bytes, u64, usize)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FetchStep {
+    /// The next page may be fetched once the pause is over.
+    Paused,
+    Scanning(Ticket),
+    Asking,
+}
+
+/// The first stage of a transfer.
+#[derive(Debug)]
+pub(super) struct Fetcher {
+    handle: OpHandle,
+    source: NodeId,
+    unwanted: Vec<Placement>,
+    call: Gather<ReadRange, ()>,
+    /// The part of the range for which no page has arrived.
+    unfetched: StoreRange,
+    window: Option<Window>,
+    page_bytes: usize,
+    step: FetchStep,
+    /// When the work on the current page began.
+    begun: Instant,
+    /// When the pause ends, or the step is repeated.
+    pub(super) due: Instant,
+}
+
+impl Fetcher {
+    pub(super) fn new(
+        cx: &Cx<'_>,
+        handle: OpHandle,
+        source: NodeId,
+        keys: StoreRange,
+        unwanted: Vec<Placement>,
+        page_bytes: usize,
+    ) -> Self {
+        Self {
+            handle,
+            source,
+            unwanted,
+            call: Gather::new(handle),
+            unfetched: keys,
+            window: None,
+            page_bytes,
+            step: FetchStep::Paused,
+            begun: cx.now.mono,
+            due: cx.now.mono,
+        }
+    }
+
+    /// True if the last page has arrived.
+    pub(super) fn is_complete(&self) -> bool {
+        self.unfetched.is_empty()
+    }
+
+    /// Forgets all requests, and fetches `keys` after a pause.
+    pub(super) fn retry(&mut self, cx: &Cx<'_>, keys: StoreRange) {
+        self.call.restart();
+        self.unfetched = keys;
+        self.window = None;
+        self.step = FetchStep::Paused;
+        self.due = cx.now.mono + RETRY_DELAY;
+    }
+
+    /// Begins to fetch the next page, or repeats a step that has no answer. Call it when that is due.
+    pub(super) fn fetch(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        if self.step == FetchStep::Asking {
+            self.call.resend(cx);
+            self.due = now + cx.limits.replica_limit_max * 2;
+            return;
+        }
+        self.begun = now;
+        if let Some(window) = &self.window
+            && window.keys.contains(&self.unfetched.start)
+            && cx.replica.is_watching(&window.watch)
+        {
+            self.request_page(cx);
+        } else {
+            self.scan_own_page(cx);
+        }
+    }
+
+    fn scan_own_page(&mut self, cx: &mut Cx<'_>) {
+        let keys = self.unfetched.clone();
+        let bounds = Bounds::new(
+            keys.start.clone(),
+            keys.end.clone(),
+            TRANSFER_PAGE_RECORDS,
+            self.page_bytes,
+        );
+        let may_claim = !cx.replica.is_removing(keys.tokens());
+        let watch = cx.replica.watch(keys.clone());
+        self.window = Some(Window {
+            keys,
+            watch,
+            may_claim,
+            held: Vec::new(),
+        });
+        let ticket = cx.out.new_ticket();
+        let scan = Command::Scan {
+            ticket,
+            table: Table::Objects,
+            bounds,
+        };
+        cx.out.scan(Purpose::Comparison(self.handle), scan);
+        self.step = FetchStep::Scanning(ticket);
+        self.due = cx.now.mono + cx.limits.timeout_max;
+    }
+
+    /// Handles this node's own records, and asks for the first page of their window.
+    pub(super) fn on_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        scanned: ScanResult<'_>,
+        more: bool,
+    ) {
+        // An earlier scan began before the watch.
+        let is_awaited = self.step == FetchStep::Scanning(ticket);
+        let Some(window) = self.window.as_mut().filter(|_| is_awaited) else {
+            return;
+        };
+        // After a failed scan, the source leaves nothing out of one page, and each of its keys is read.
+        let records = scanned.as_deref().ok();
+        if let Some(records) = records.filter(|records| !(more && records.is_empty())) {
+            if let Some((last, _)) = records.last().filter(|_| more) {
+                window.keys.end_before(successor(last));
+            }
+            cx.replica
+                .on_watch_scanned(&window.watch, &window.keys, records);
+            if window.may_claim {
+                let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
+                window.held.extend(records.iter().map(|(key, record)| {
+                    (
+                        key.clone(),
+                        hasher.hash_stored_bytes(key, record),
+                        record.len(),
+                    )
+                }));
+            }
+        }
+        self.request_page(cx);
+    }
+
+    fn request_page(&mut self, cx: &mut Cx<'_>) {
+        let Some(window) = &mut self.window else {
+            return;
+        };
+        window.keys.start = self.unfetched.start.clone();
+        let kind = RangeKind::Transfer {
+            held: window.held.iter().map(|(_, hash, _)| *hash).collect(),
+            unwanted: self.unwanted.clone(),
+            bytes_max: self.page_bytes,
+        };
+        let request = ReadRange::new(kind, window.keys.clone(), TRANSFER_PAGE_RECORDS);
+        self.call.restart();
+        self.call.ask(cx, self.source, request);
+        self.step = FetchStep::Asking;
+        self.due = cx.now.mono + cx.limits.replica_limit_max * 2;
+    }
+
+    /// Returns the next page, if this reply has it.
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<Page> {
+        let (_, Ok(page)) = self.call.accept(cx, reply)? else {
+            self.retry(cx, self.unfetched.clone());
+            return None;
+        };
+        self.on_page(cx, page)
+    }
+
+    fn on_page(&mut self, cx: &mut Cx<'_>, page: RangePage) -> Option<Page> {
+        let bytes = page.bytes();
+        let PageAnnex::Transfer { gc_epochs, share } = page.annex? else {
+            return None;
+        };
+        let window = self.window.as_mut()?;
+        self.call.record(self.source, ());
+        let mut covered = window.keys.clone();
+        if let Some(stop) = &page.stop {
+            covered.end_before(successor(stop).max(covered.start.clone()));
+        }
+        let compared = window
+            .held
+            .partition_point(|(key, ..)| covered.contains(key));
+        let compared_bytes: usize = window.held.drain(..compared).map(|(_, _, size)| size).sum();
+        // A source that has stopped has read a whole page, however little of it was wanted.
+        let read_bytes = if page.stop.is_some() {
+            self.page_bytes
+        } else {
+            compared_bytes
+        };
+        let work = PageWork {
+            records: page.rows.len() + compared / COMPARISONS_PER_MERGE,
+            bytes: bytes.max(read_bytes / COMPARISONS_PER_MERGE),
+            begun: self.begun,
+            peer_share: share,
+        };
+        let watch = window.watch.clone();
+        let next = (covered.end != self.unfetched.end).then_some(covered.end);
+        match &next {
+            Some(next) => self.unfetched.start = next.clone(),
+            None => self.unfetched = StoreRange::empty(),
+        }
+        self.resize_pages(cx);
+        self.step = FetchStep::Paused;
+        self.due = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
+        Some(Page {
+            rows: page.rows.into_iter(),
+            gc_epochs: BTreeMap::from_iter(gc_epochs),
+            watch,
+            bytes: bytes as u64,
+            next,
+        })
+    }
+
+    fn resize_pages(&mut self, cx: &Cx<'_>) {
+        let round_trip = cx.cluster.gossip.round_trip(self.source);
+        let took = cx.now.mono.since(self.begun).saturating_sub(round_trip);
+        let largest = cx.limits.transfer_page_bytes;
+        self.page_bytes = if took < cx.limits.replica_limit_max / 4 {
+            (self.page_bytes * 2).min(largest)
+        } else {
+            (self.page_bytes / 2).max(largest.div_ceil(SHRINK_MAX))
+        };
+    }
+}

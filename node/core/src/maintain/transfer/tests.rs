@@ -1,0 +1,378 @@
+//! Tests of pages: what they cost, when a key is known absent, and where a transfer resumes.
+//!
+//! The keys here have small tokens, so all are in the first range of a rebuild, and in one Merkle leaf.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use quorate_ring::{NodeUuid, Placement, Voter};
+use quorate_wire::JobProgress;
+
+use super::plan::{self, Reason};
+use crate::{
+    message::range::{PageRefusal, RangeKind, ReadRange, Row},
+    model::{
+        key::successor,
+        versions::tests::sample::{minter, put},
+    },
+    node::fixture::{
+        Fixture, moving, node,
+        ranges::{SentRead, row},
+        record,
+    },
+    replica::{Caller, Job, Merge, absence::WATCHED_KEYS_MAX},
+    storage::{
+        Command, RecordKey, Table, Write, format,
+        gap::Gap,
+        ring::META_PULLED_KEY,
+        scan::StoreRange,
+        trees::{self, TreeItem},
+    },
+};
+
+/// The writers of the concurrent versions that the node and its source have.
+const OURS: u8 = 8;
+const THEIRS: u8 = 9;
+/// A token in the middle of the first range.
+const HALFWAY: u64 = 1 << 59;
+
+fn key(fixture: &Fixture, token: u64) -> RecordKey {
+    RecordKey::new(
+        token,
+        fixture.record_key("").bucket,
+        token.to_string().into(),
+    )
+}
+
+fn version(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row {
+    let key = key(fixture, token);
+    row(
+        &key,
+        record(
+            &key,
+            put(None, &mut minter(writer), writer.into(), &[], Some(value)),
+        ),
+    )
+}
+
+fn name(fixture: &mut Fixture, voter: Voter) {
+    fixture.adopt(&fixture.config().naming(&[voter], String::new()));
+}
+
+fn suspend(fixture: &mut Fixture) {
+    name(
+        fixture,
+        Voter {
+            node: node(1),
+            uuid: NodeUuid::new(99),
+        },
+    );
+    fixture.adopt(&fixture.config().suspending(&[node(1)], String::new()));
+}
+
+/// Returns a node that is rebuilt, and its first request for the first range.
+fn rebuilding() -> (Fixture, SentRead) {
+    let mut fixture = Fixture::new(3);
+    suspend(&mut fixture);
+    let pull = next_pull(&mut fixture);
+    (fixture, pull)
+}
+
+fn sent_pull(fixture: &mut Fixture) -> Option<SentRead> {
+    let mut pulls = fixture.range_reads().into_iter();
+    pulls.rfind(|pull| *pull.request.keys.tokens().start() < 2 * HALFWAY)
+}
+
+fn next_pull(fixture: &mut Fixture) -> SentRead {
+    let pull = (0..200).find_map(|_| {
+        fixture.pass(100);
+        sent_pull(fixture)
+    });
+    pull.expect("the node pulls the first range")
+}
+
+/// Makes the node scan its own records again.
+fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
+    fixture.send_page(pull, Err(PageRefusal::Busy));
+    next_pull(fixture)
+}
+
+/// Answers with the source's versions of these keys. More pages follow.
+fn answer(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
+    let rows = tokens.map(|token| version(fixture, token, THEIRS, "theirs"));
+    let mut page = fixture.current_transfer_page(rows.collect());
+    page.stop = page.rows.last().map(|row| row.key.clone());
+    fixture.send_page(pull, Ok(page));
+}
+
+/// Lets the node store versions of its own, and keeps them out of its cache.
+fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
+    for token in tokens {
+        let key = key(fixture, token);
+        let bytes = version(fixture, token, OURS, value).record;
+        let cx = &mut fixture.node.shared.cx();
+        let merge = Merge::of(
+            format::decode(&key, &bytes).unwrap(),
+            bytes,
+            cx.replica.gc_epoch(token),
+        );
+        cx.submit_for(Caller::Nobody, &key, Job::Merge(merge));
+    }
+    fixture.pass(300);
+    fixture.node.shared.replica.forget_cached();
+}
+
+/// Returns the number of siblings of each stored record.
+fn siblings(fixture: &Fixture) -> Vec<usize> {
+    let count = |(key, bytes): (Bytes, Bytes)| {
+        let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
+        record.version_set.siblings().count()
+    };
+    fixture
+        .table(Table::Objects)
+        .into_iter()
+        .map(count)
+        .collect()
+}
+
+/// Answers like [`answer`]. Returns how many point reads and writes of records the store gets for that.
+fn cost(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
+    fixture.store_log = Some(Vec::new());
+    answer(fixture, pull, tokens);
+    let (mut reads, mut batches) = (0, 0);
+    for command in fixture.store_log.take().unwrap() {
+        match command {
+            Command::Read { .. } | Command::ReadMany { .. } => reads += 1,
+            Command::Write { writes, .. } => {
+                batches += usize::from(writes[0].table() != Table::Meta)
+            }
+            Command::Scan { .. } => {}
+        }
+    }
+    (reads, batches)
+}
+
+#[test]
+fn new_keys_take_no_read_and_one_write_for_each_slice() {
+    let (mut fixture, pull) = rebuilding();
+    assert_eq!(cost(&mut fixture, &pull, 1..1_001), (0, 4));
+    assert_eq!(siblings(&fixture), [1; 1_000]);
+}
+
+#[test]
+fn a_slice_stores_the_sum_of_its_leaf() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 3..5, "ours");
+    fixture.pass(10_000);
+    answer(&mut fixture, &pull, 3..5);
+    let stored = fixture.table(Table::Trees);
+    let mut items = stored
+        .iter()
+        .filter_map(|(key, value)| trees::parse(key, value));
+    assert!(items.any(|item| matches!(item, TreeItem::Leaf(0, sums) if !sums.is_empty())));
+    let records = fixture.table(Table::Objects);
+    assert_eq!(
+        fixture.node.view().audit_stored_tree(&records, stored),
+        None
+    );
+}
+
+#[test]
+fn keys_that_the_scan_has_found_share_one_read_and_are_merged() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 1..101, "ours");
+    let pull = rescan(&mut fixture, &pull);
+    assert_eq!(cost(&mut fixture, &pull, 1..101), (1, 1));
+    assert_eq!(siblings(&fixture), [2; 100]);
+}
+
+#[test]
+fn large_records_of_a_slice_are_read_in_parts() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 1..5, &"x".repeat(600_000));
+    assert_eq!(cost(&mut fixture, &pull, 1..5).0, 2);
+    assert_eq!(siblings(&fixture), [2; 4]);
+}
+
+#[test]
+fn one_page_is_fetched_ahead_of_the_disk() {
+    let (mut fixture, first) = rebuilding();
+    fixture.hold_disk();
+    answer(&mut fixture, &first, 1..3);
+    let second = next_pull(&mut fixture);
+    answer(&mut fixture, &second, 3..5);
+    fixture.pass(500);
+    assert!(sent_pull(&mut fixture).is_none());
+    fixture.release_disk();
+    assert_eq!(*next_pull(&mut fixture).request.keys.tokens().start(), 4);
+}
+
+#[test]
+fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 2..3, "ours");
+    answer(&mut fixture, &pull, 1..4);
+    assert_eq!(siblings(&fixture), [1, 2, 1]);
+}
+
+#[test]
+fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    write(&mut fixture, 2..3, "ours");
+    let keys = [1, 2].map(|token| key(&fixture, token));
+    let replica = &mut fixture.node.shared.replica;
+    let watch = replica.watch(StoreRange::default());
+    replica.on_watch_scanned(&watch, &StoreRange::default(), &[]);
+    assert_eq!(
+        keys.map(|key| replica.prove_absent(&watch, &[], &key, &key.store_key())),
+        [true, false]
+    );
+}
+
+#[test]
+fn nothing_is_known_absent_after_a_failed_scan() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 1..2, "ours");
+    fixture.fails_scans = true;
+    let pull = rescan(&mut fixture, &pull);
+    answer(&mut fixture, &pull, 1..2);
+    assert_eq!(siblings(&fixture), [2]);
+}
+
+#[test]
+fn nothing_is_known_absent_beyond_the_end_of_a_scan() {
+    let (mut fixture, pull) = rebuilding();
+    write(&mut fixture, 1..4, &"x".repeat(600_000));
+    let pull = rescan(&mut fixture, &pull);
+    answer(&mut fixture, &pull, 3..4);
+    assert_eq!(siblings(&fixture), [1, 1, 2]);
+}
+
+#[test]
+fn nothing_is_known_absent_after_the_watch_overflows() {
+    let (mut fixture, pull) = rebuilding();
+    let last = WATCHED_KEYS_MAX as u64 + 1;
+    write(&mut fixture, 1..last, "ours");
+    write(&mut fixture, last..last + 1, "ours");
+    answer(&mut fixture, &pull, last..last + 1);
+    assert_eq!(siblings(&fixture).last(), Some(&2));
+}
+
+#[test]
+fn nothing_is_known_absent_in_a_gap() {
+    let (mut fixture, pull) = rebuilding();
+    fixture.node.handle_gaps(vec![Gap {
+        first: 2,
+        last: 2,
+        bucket: None,
+    }]);
+    assert_eq!(cost(&mut fixture, &pull, 1..4).0, 1);
+}
+
+#[test]
+fn a_source_leaves_out_the_placements_that_are_not_wanted() {
+    let mut fixture = Fixture::new(3);
+    write(&mut fixture, 1..2, "ours");
+    for (replicas, rows) in [(2, 1), (3, 0)] {
+        let kind = RangeKind::Transfer {
+            held: [].into(),
+            unwanted: vec![Placement::new(replicas)],
+            bytes_max: usize::MAX,
+        };
+        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        assert_eq!(page.unwrap().rows.len(), rows);
+    }
+}
+
+#[test]
+fn a_member_pulls_nothing_for_a_placement_without_a_bucket() {
+    let config = moving(&Fixture::new(3).config(), &[1, 2, 3, 4]);
+    let planned = |replicas| plan::ring_change(&config, node(4), &[Placement::new(replicas)]).len();
+    assert!(2 * planned(1) < planned(3));
+}
+
+fn progress(fixture: &Fixture) -> (u64, u32) {
+    let transfers = &fixture.node.parts.rebalance.transfers;
+    let JobProgress {
+        bytes, millionths, ..
+    } = transfers
+        .job_progress(Reason::Rebuild, fixture.now.mono)
+        .unwrap();
+    (bytes, millionths)
+}
+
+/// Returns a node that has stored half of the first range and a checkpoint, and its next request.
+fn halfway() -> (Fixture, SentRead) {
+    let (mut fixture, pull) = rebuilding();
+    fixture.pass(1_000);
+    answer(&mut fixture, &pull, HALFWAY..HALFWAY + 1);
+    let pull = next_pull(&mut fixture);
+    assert_eq!(
+        pull.request.keys.start,
+        successor(&key(&fixture, HALFWAY).store_key())
+    );
+    (fixture, pull)
+}
+
+/// Restarts the node, and returns the token at which it goes on.
+fn restart(fixture: &mut Fixture) -> u64 {
+    fixture.sent.clear();
+    fixture.restart();
+    *next_pull(fixture).request.keys.tokens().start()
+}
+
+#[test]
+fn a_rebuild_resumes_after_a_new_epoch_and_after_a_restart() {
+    let (mut fixture, pull) = halfway();
+    let before = progress(&fixture);
+    assert!(before.0 > 0);
+    assert_eq!(before.1, 1_000_000 / 64);
+    fixture.adopt(&fixture.config().with_access(Vec::new()));
+    assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
+    assert_eq!(restart(&mut fixture), HALFWAY);
+    assert_eq!(progress(&fixture), before);
+}
+
+#[test]
+fn a_cursor_passes_no_page_that_the_disk_has_refused() {
+    let (mut fixture, pull) = halfway();
+    fixture.pass(1_000);
+    fixture.hold_disk();
+    fixture.is_disk_full = true;
+    answer(&mut fixture, &pull, HALFWAY + 1..HALFWAY + 3);
+    fixture.is_disk_full = false;
+    let ahead = next_pull(&mut fixture);
+    answer(&mut fixture, &ahead, HALFWAY + 3..HALFWAY + 5);
+    fixture.release_disk();
+    assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
+    assert_eq!(restart(&mut fixture), HALFWAY);
+}
+
+#[test]
+fn a_cursor_does_not_hold_for_another_directory_of_its_source() {
+    let (mut fixture, pull) = halfway();
+    name(
+        &mut fixture,
+        Voter {
+            node: pull.to,
+            uuid: NodeUuid::new(77),
+        },
+    );
+    assert_eq!(restart(&mut fixture), 0);
+}
+
+#[test]
+fn a_cursor_does_not_hold_for_a_later_rebuild() {
+    let (mut fixture, _) = halfway();
+    let checkpoint = |fixture: &Fixture| {
+        let mut meta = fixture.table(Table::Meta).into_iter();
+        meta.find(|(key, _)| key == META_PULLED_KEY)
+    };
+    let (_, earlier) = checkpoint(&fixture).unwrap();
+    suspend(&mut fixture);
+    next_pull(&mut fixture);
+    assert_eq!(checkpoint(&fixture), None, "the quarantine deletes it");
+    fixture.write(vec![Write::meta(META_PULLED_KEY, earlier)]);
+    assert_eq!(restart(&mut fixture), 0);
+}

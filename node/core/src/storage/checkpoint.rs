@@ -1,0 +1,105 @@
+//! The checkpoint of a ring change or a rebuild: how far each of its transfers has come.
+//!
+//! A node never does both at once, so it has one checkpoint.
+//!
+//! Not decided here: when it holds (`maintain::transfer::progress`).
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use quorate_ring::{NodeId, NodeUuid};
+
+use super::{Table, Write, metadata::Format, ring::META_PULLED_KEY};
+
+const FORMAT: Format = Format {
+    magic: *b"QTRF",
+    version: 1,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    /// A hash of the plan, and of the parts of the configuration on which it relies.
+    pub(crate) plan: u64,
+    /// The data directories of this node and of the sources.
+    pub(crate) directories: BTreeMap<NodeId, NodeUuid>,
+    /// The bytes received so far.
+    pub(crate) bytes: u64,
+    /// The transfers that have begun, by their number in the plan: the store key at which each goes on, or
+    /// no bytes if it is complete.
+    pub(crate) cursors: Vec<(u32, Bytes)>,
+}
+
+impl Checkpoint {
+    pub(crate) fn to_write(&self) -> Write {
+        Write::meta(META_PULLED_KEY, self.encode())
+    }
+
+    fn encode(&self) -> Bytes {
+        let length = |length: usize| u32::try_from(length).expect("rings and messages are bounded");
+        FORMAT.encode(|out| {
+            out.put_u64_le(self.plan);
+            out.put_u64_le(self.bytes);
+            out.put_u32_le(length(self.directories.len()));
+            for (node, directory) in &self.directories {
+                out.put_u64_le(node.get());
+                out.put_u128_le(directory.get());
+            }
+            for (number, cursor) in &self.cursors {
+                out.put_u32_le(*number);
+                out.put_u32_le(length(cursor.len()));
+                out.put_slice(cursor);
+            }
+        })
+    }
+
+    /// Returns `None` if the bytes are damaged. The transfers then begin again.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut rest = FORMAT.decode(bytes).ok()?;
+        let mut checkpoint = Self {
+            plan: rest.try_get_u64_le().ok()?,
+            bytes: rest.try_get_u64_le().ok()?,
+            directories: BTreeMap::new(),
+            cursors: Vec::new(),
+        };
+        for _ in 0..rest.try_get_u32_le().ok()? {
+            let node = NodeId::new(rest.try_get_u64_le().ok()?);
+            let directory = NodeUuid::new(rest.try_get_u128_le().ok()?);
+            checkpoint.directories.insert(node, directory);
+        }
+        while let Ok(number) = rest.try_get_u32_le() {
+            let length = rest.try_get_u32_le().ok()? as usize;
+            let cursor = Bytes::copy_from_slice(rest.split_off(..length)?);
+            checkpoint.cursors.push((number, cursor));
+        }
+        Some(checkpoint)
+    }
+}
+
+/// Returns the write that deletes the checkpoint, because the records that it counts are gone.
+pub(crate) const fn delete() -> Write {
+    Write::Delete {
+        table: Table::Meta,
+        key: Bytes::from_static(META_PULLED_KEY),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_has_these_bytes() {
+        let checkpoint = Checkpoint {
+            plan: 1,
+            bytes: 2,
+            directories: [(NodeId::new(3), NodeUuid::new(4))].into(),
+            cursors: vec![(5, Bytes::new()), (6, "k".into())],
+        };
+        let golden = b"QTRF\x01\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\
+            \x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\x01\0\0\0k";
+        let bytes = checkpoint.encode();
+        assert_eq!(&bytes[..bytes.len() - 4], golden);
+        assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
+        assert_eq!(Checkpoint::decode(golden), None);
+    }
+}
