@@ -1,10 +1,19 @@
 //! The ends of counters, and their shards in partial network partitions.
 
+use std::time::Duration;
+
 use quorate_core::{
     model::versions::counter::Counter,
-    storage::{RecordKey, format},
+    storage::{RecordKey, Table, format},
 };
-use quorate_sim::{Options, story::Story, world::clock::unix_ms};
+use quorate_sim::{
+    Options,
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+    world::clock::unix_ms,
+};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response, Update,
     WriteReply, WriteRequest,
@@ -21,7 +30,10 @@ struct Hits {
 
 impl Hits {
     fn new(ttl_ms: u64) -> Self {
-        let mut options = Options::calm(1);
+        Self::with(Options::calm(1), ttl_ms)
+    }
+
+    fn with(mut options: Options, ttl_ms: u64) -> Self {
         options.limits.counter_shards_max = 2;
         let mut hits = Self {
             story: Story::with(options),
@@ -274,4 +286,34 @@ fn a_node_with_too_many_shards_lets_another_one_count() {
     }
     assert_eq!(hits.value(), Some(26));
     assert_eq!(hits.shards(), 4);
+}
+
+#[test]
+fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
+    let mut options = Options::calm(1);
+    options.trees.audit_pause = Duration::from_hours(1);
+    options.limits.tombstone_age = Duration::from_secs(5);
+    options.limits.gc_interval = Duration::from_secs(1);
+    for position in 0..3 {
+        let mut hits = Hits::with(options.clone(), 0);
+        for owner in hits.owners.clone() {
+            hits.add(owner, 1);
+        }
+        let has_no_rows = |hits: &Hits| {
+            hits.story
+                .world
+                .processes
+                .iter()
+                .all(|process| process.disk.keys(Table::Due).is_empty())
+        };
+        assert!(has_no_rows(&hits), "the shards of owners need no work");
+        let leaving = hits.owners.remove(position);
+        let digest = hits.story.stage(0, &[(Stage::Leave, leaving)]);
+        assert!(hits.story.ring(0, commit(&digest)).is_ok());
+        hits.story.wait_until_settled();
+        hits.story.wait(20_000);
+        let mut counters = (0..5).filter_map(|node| hits.stored(node));
+        assert!(counters.all(|counter| counter.shards.len() < 3));
+        assert!(has_no_rows(&hits));
+    }
 }

@@ -51,6 +51,7 @@ mod clocks;
 mod collections;
 mod counters;
 mod deltas;
+mod due;
 mod feeds;
 mod gc;
 mod hints;

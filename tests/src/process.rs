@@ -248,6 +248,8 @@ fn limits(run: &Options) -> Limits {
     } = run.trees;
     Limits {
         anti_entropy_interval: interval,
+        scrub_period: audit_pause / 2,
+        gc_interval: audit_pause.min(run.limits.gc_interval),
         audit_pause,
         ..run.limits.clone()
     }

@@ -168,6 +168,7 @@ impl World {
         // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.finish_comparing()?;
+        (0..self.processes.len()).for_each(|node| self.check_due_rows(node));
         self.expire()?;
         self.scrub_everything()?;
         self.verify_everything()?;

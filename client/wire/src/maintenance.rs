@@ -245,7 +245,7 @@ pub struct ScrubStatus {
     pub node: String,
     /// True if the node did not answer; the other fields are then meaningless.
     pub silent: bool,
-    /// The number of scrubs that were requested since the node started.
+    /// The number of scrubs that were requested of the node.
     pub wished: u64,
     /// The number of the latest scrub request that has been completed. Requests are numbered as
     /// `wished` counts them.

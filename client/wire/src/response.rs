@@ -319,7 +319,7 @@ pub struct NodeStatus {
     /// other replicas.
     #[serde(skip_serializing_if = "is_no_count")]
     pub gaps: u64,
-    /// Seconds since the node's last scrub pass ended; absent if none has ended since it started.
+    /// Seconds since the node's last scrub pass ended; absent if none has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_seconds_ago: Option<u64>,
     /// True while the node is draining and refuses clients.

@@ -1,6 +1,6 @@
 //! Background work, by which the cluster heals itself and changes its shape. No client waits for it.
 
-pub(crate) mod expiry;
+pub(crate) mod due;
 pub(crate) mod gc;
 pub(crate) mod handoff;
 pub(crate) mod hints;

@@ -183,7 +183,7 @@ impl Node {
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
         let wished = self.parts.compaction_wished;
-        self.parts.sync.has_scrubbed(wished).then_some(wished)
+        (self.parts.sync.has_scrubbed(wished) && !self.parts.due.is_expiring()).then_some(wished)
     }
 
     /// Tells the node, at startup, its own address and the known nodes outside the ring.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 pub(crate) mod checkpoint;
 mod command;
+pub mod due;
 pub mod feed;
 pub mod format;
 pub mod gap;

@@ -449,6 +449,7 @@ impl World {
         self.processes[node].start(self.now, &self.ring, &self.options, &known);
         self.check_stored_tree(node);
         self.check_entries(node);
+        self.check_due_rows(node);
         self.begin_life(node);
         self.record_health();
         self.handle_outputs(node);

@@ -163,10 +163,18 @@ impl World {
     /// Returns whether injected disk damage explains why a node's Merkle tree differs from its stored
     /// records.
     fn excuses_tree(&self, node: usize) -> bool {
-        let is_harmed = self.rotted.iter().any(|(harmed, _)| *harmed == node)
+        excuse_if(
+            self.is_disk_harmed(node),
+            merkle::PROMISE,
+            "the disk was damaged",
+        )
+    }
+
+    /// Returns whether the run has changed a node's records behind its back.
+    pub(super) fn is_disk_harmed(&self, node: usize) -> bool {
+        self.rotted.iter().any(|(harmed, _)| *harmed == node)
             || self.strong.harmed.contains(&node)
-            || self.options.extras.lying_disk;
-        excuse_if(is_harmed, merkle::PROMISE, "the disk was damaged")
+            || self.options.extras.lying_disk
     }
 
     /// Checks that the Merkle tree that a starting node loads matches its store.
@@ -687,6 +695,7 @@ impl World {
         if self.faulty {
             let node = self.queries.some_node(self.processes.len());
             self.check_entries(node);
+            self.check_due_rows(node);
         }
         let mut rulings = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {

@@ -41,6 +41,8 @@ pub struct Disk {
     held: Vec<Event>,
     full: bool,
     slow_commits: u64,
+    /// How many values reads and scans have returned, of any table.
+    pub values_read: usize,
     /// The simulated time at which the node learns of the last finished commit.
     told: u64,
     deleted: BTreeSet<Bytes>,
@@ -68,6 +70,7 @@ impl Disk {
             held: Vec::new(),
             full: false,
             slow_commits: 0,
+            values_read: 0,
             told: 0,
             deleted: BTreeSet::new(),
             hints_gone: Vec::new(),
@@ -79,7 +82,21 @@ impl Disk {
 
     /// Executes a read or a scan. It does not see writes that are not committed.
     pub fn read(&mut self, command: Command) -> Vec<Completion> {
-        self.worker.execute([command])
+        self.values_read += if let Command::ReadMany { keys, .. } = &command {
+            keys.len()
+        } else {
+            usize::from(matches!(command, Command::Read { .. }))
+        };
+        let completions = self.worker.execute([command]);
+        if let [
+            Completion::Scanned {
+                items: Ok(items), ..
+            },
+        ] = &completions[..]
+        {
+            self.values_read += items.len();
+        }
+        completions
     }
 
     /// Returns a random duration for half of a disk read, in nanoseconds. One half passes before the read

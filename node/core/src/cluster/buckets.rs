@@ -362,6 +362,15 @@ impl Catalogue {
         self.was_ever_created(id.0) && !self.by_id.contains_key(&id)
     }
 
+    /// Returns the buckets of counters.
+    pub(crate) fn counter_buckets(&self) -> impl Iterator<Item = BucketId> {
+        let is_counter = |id: &BucketId| {
+            self.info(*id)
+                .is_some_and(|info| info.mode == Mode::Counter)
+        };
+        self.by_id.keys().copied().filter(is_counter)
+    }
+
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
     /// dropped since.
     fn was_ever_created(&self, id: u64) -> bool {

@@ -3,7 +3,7 @@
 //! A tombstone can be deleted once every replica has it and no older state of the key is left
 //! anywhere: not in a store, a hint, a delayed message or an operation in progress. Neither clocks
 //! nor ages prove this. So the nodes agree on it, in three rounds. The first owner of a key starts
-//! them when its background scan finds the key with nothing but tombstones:
+//! them when the key has nothing but tombstones, and is [due](super::due):
 //!
 //! 1. **Vote**: asks all members. An owner agrees if its durable state is identical, consists of
 //!    tombstones only, and is not suspect. Every member also reports whether the ring is stable and
@@ -100,9 +100,9 @@ mod rules;
 mod voter;
 
 pub(crate) use self::{
-    queue::{GcCandidate, WAITING_MAX},
+    queue::WAITING_MAX,
     round::TombstoneGc,
-    rules::proposal,
+    rules::{cutoff_ms, has_long_clock, owner_directories, proposal},
 };
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
 /// The progress of a node's scrub, which reads all stored records to find damage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// Number of scrub passes that operators have requested since the node started.
+    /// Number of scrub passes that operators have requested.
     pub wished: u64,
     /// The sequence number of the latest operator request for a scrub that a complete pass has fulfilled.
     pub fulfilled: u64,

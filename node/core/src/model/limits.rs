@@ -102,8 +102,12 @@ pub struct Limits {
     /// The approximate time between two comparisons of the same replicas. A difference, or a replica
     /// that comes back, brings the next one forward.
     pub anti_entropy_interval: Duration,
-    /// Pause between two passes of the scrub, which also checks the Merkle tree against the records.
+    /// The time over which the scrub spreads a pass, unless an operator requested it.
+    pub scrub_period: Duration,
+    /// The scrub's pause between two passes, and its longest pause between two pages.
     pub audit_pause: Duration,
+    /// Pause between two searches for the keys that are due for garbage collection.
+    pub gc_interval: Duration,
     /// Maximum bytes per second that the scrub reads, unless an operator requested the pass.
     pub scrub_bytes_per_second: u64,
     /// Minimum time between the last write to a key and the garbage collection of its tombstones.
@@ -172,7 +176,9 @@ impl Default for Limits {
             drain_grace: Duration::ZERO,
             status_wait: Duration::from_secs(1),
             anti_entropy_interval: Duration::from_secs(30),
+            scrub_period: Duration::from_hours(30 * 24),
             audit_pause: Duration::from_mins(10),
+            gc_interval: Duration::from_mins(5),
             scrub_bytes_per_second: 8 << 20,
             tombstone_age: Duration::from_hours(1),
             closed_epochs_min: 16,

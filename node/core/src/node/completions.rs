@@ -160,14 +160,8 @@ impl Parts {
             }
             Some(Purpose::Trees) => {
                 let recovering = self.operations.recoveries().len();
-                self.sync.on_page_scanned(
-                    cx,
-                    &mut self.gc.candidates,
-                    recovering,
-                    ticket,
-                    &page,
-                    more,
-                );
+                self.sync
+                    .on_page_scanned(cx, &mut self.due, recovering, ticket, &page, more);
             }
             Some(Purpose::Page) => {
                 let sources = PageSources {

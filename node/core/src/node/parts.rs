@@ -10,6 +10,7 @@ use quorate_gossip::Instant;
 use crate::{
     cluster::{Cluster, options::Options},
     maintain::{
+        due::Due,
         gc::TombstoneGc,
         hints::Hints,
         lifecycle::directory::Directory,
@@ -55,6 +56,8 @@ pub(crate) struct Parts {
     pub(crate) sync: AntiEntropy,
     /// How far the other sites may be behind.
     pub(crate) lags: SiteLags,
+    /// Removes expired values, and finds the candidates of `gc`.
+    pub(crate) due: Due,
     pub(crate) gc: TombstoneGc,
     /// The life cycle of the data directory, which the members may refuse as outdated.
     pub(crate) directory: Directory,
@@ -86,8 +89,9 @@ impl Parts {
             watchers: Watchers::default(),
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now),
-            sync: AntiEntropy::new(cluster),
+            sync: AntiEntropy::new(cluster, stored.scrub.as_ref()),
             lags: SiteLags::new(stored.agreed.as_ref(), now),
+            due: Due::new(stored.due.as_ref(), now),
             gc: TombstoneGc::new(now),
             directory: Directory::new(identity, now),
             rebalance: RingChange::new(stored, cluster, &identity, now),
@@ -100,8 +104,12 @@ impl Parts {
 
     /// The list of derived tables.
     pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
-        let tables: [&mut dyn Derived; _] =
-            [&mut self.sync.forest, &mut self.indexes, &mut self.logs];
+        let tables: [&mut dyn Derived; _] = [
+            &mut self.sync.forest,
+            &mut self.indexes,
+            &mut self.logs,
+            &mut self.due,
+        ];
         let tables = tables.into_iter();
         #[cfg(test)]
         let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));

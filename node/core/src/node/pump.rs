@@ -102,7 +102,6 @@ impl Parts {
                 self.damage_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
-            self.sync.on_record_changed(change);
             self.derived().on_write_finished(&shared.cx(), Some(change));
         }
     }
@@ -133,6 +132,10 @@ impl Parts {
                 handoff::receive::on_handoff_job_done(cx, node, id, record_key, done);
             }
             Caller::Inquiry(number) => self.hints.on_hint_read(cx, number, location, done),
+            Caller::Due(position) => {
+                self.due
+                    .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
+            }
             Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             Caller::Op(handle)
                 if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(handle) =>
@@ -208,7 +211,7 @@ impl Parts {
             InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
                 // records, before the node serves again.
-                self.sync = AntiEntropy::new(&shared.cluster);
+                self.sync = AntiEntropy::new(&shared.cluster, None);
                 self.gc.candidates = Queue::default();
                 self.derived().invalidate(&shared.cx(), Loss::Quarantine);
                 self.hints.reset_deliveries(now);

@@ -48,7 +48,10 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |parts, _| parts.derived_schedule.next_timeout(),
-        fire: |parts, shared| parts.derived().on_timeout(&mut shared.cx()),
+        fire: |parts, shared| {
+            parts.due.gc_has_room = parts.gc.candidates.has_room();
+            parts.derived().on_timeout(&mut shared.cx());
+        },
     },
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),

@@ -312,12 +312,11 @@ impl<'a> View<'a> {
         self.shared.governor.time_spent_by_job().to_vec()
     }
 
-    /// Returns the number of tombstones at the last complete scan, and of keys that wait for
-    /// tombstone GC.
+    /// Returns the approximate number of tombstones, and that of the keys that wait for tombstone GC.
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
-            self.parts.gc.candidates.tombstones(),
+            self.parts.due.tombstones(),
             self.parts.gc.candidates.waiting_count(),
         )
     }
@@ -512,8 +511,8 @@ impl<'a> View<'a> {
             scrubbed_seconds_ago: self
                 .parts
                 .sync
-                .last_scrub_at()
-                .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
+                .ms_since_scrub(self.shared.cluster.now)
+                .map(|ms| ms / 1_000),
             quarantine: self.parts.directory.quarantine_totals().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
             disk_low: self.shared.cluster.host_status.free_bytes_if_low(),

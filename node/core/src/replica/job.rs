@@ -98,6 +98,8 @@ pub(crate) enum Caller {
     /// Tombstone garbage collection. Its job either reads a record to decide whether it may be
     /// collected, or collects it.
     Gc(u64),
+    /// Housekeeping, for the row at this position in its current step.
+    Due(usize),
     /// A peer that acts as Paxos proposer for a strongly consistent key.
     Proposer(NodeId, RpcId),
     /// No recipient: a repair in the background.
@@ -137,6 +139,7 @@ impl Caller {
             | Self::Tree(_)
             | Self::Holder(..)
             | Self::Receipt(..)
+            | Self::Due(_)
             | Self::Gc(_)
             | Self::Nobody => true,
         }
@@ -156,6 +159,7 @@ impl Caller {
             | Self::Tree(_)
             | Self::Receipt(..)
             | Self::Inquiry(_)
+            | Self::Due(_)
             | Self::Gc(_)
             | Self::Nobody => None,
         }

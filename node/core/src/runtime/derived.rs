@@ -1,5 +1,5 @@
 //! The life cycle of derived tables: data that a node computes from its own records, and stores beside them.
-//! Today these are the Merkle sums, the secondary indexes and the logs of the change feed.
+//! Today these are the Merkle sums, the secondary indexes, the logs of the change feed, and the due work.
 //!
 //! A table implements [`Derived`], which holds only its rule. [`DerivedTables`] gives every table the same
 //! guarantees:

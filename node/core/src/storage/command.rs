@@ -48,11 +48,13 @@ pub enum Table {
     Index = 6,
     /// The logs of [feeds](super::feed), written in the same batches as the records.
     Feed = 7,
+    /// The records that will [need housekeeping](super::due), written in the same batches as the records.
+    Due = 8,
 }
 
 impl Table {
     /// All tables.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Objects,
         Self::Meta,
         Self::Hints,
@@ -60,6 +62,7 @@ impl Table {
         Self::Pieces,
         Self::Index,
         Self::Feed,
+        Self::Due,
     ];
 
     /// True if the table's values are records.
@@ -70,7 +73,7 @@ impl Table {
     /// True if the node computes the table's rows from its records.
     pub const fn is_derived(self) -> bool {
         match self {
-            Self::Trees | Self::Index | Self::Feed => true,
+            Self::Trees | Self::Index | Self::Feed | Self::Due => true,
             Self::Objects | Self::Meta | Self::Hints | Self::Pieces => false,
         }
     }

@@ -25,6 +25,9 @@ pub(crate) const META_CLEAN_KEY: &[u8] = b"decree-clean";
 /// The key of the times at which this node last agreed with the other sites.
 pub(crate) const META_AGREED_KEY: &[u8] = b"sites-agreed";
 
+/// The key of the scrub's progress.
+pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
+
 /// What a data directory stores about the cluster configuration.
 #[derive(Clone, Debug, Default)]
 pub struct StoredRing {
@@ -40,6 +43,9 @@ pub struct StoredRing {
     pub(crate) floors: Option<Bytes>,
     /// When this node last agreed with the other sites, if there are any.
     pub(crate) agreed: Option<Bytes>,
+    /// Which records may lack their rows in the table of due work.
+    pub(crate) due: Option<Bytes>,
+    pub(crate) scrub: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
 }
 
@@ -73,6 +79,8 @@ impl StoredRing {
             pulled: get(META_PULLED_KEY)?,
             clean: get(META_CLEAN_KEY)?,
             agreed: get(META_AGREED_KEY)?,
+            due: get(super::due::META_BUILT_KEY)?,
+            scrub: get(META_SCRUB_KEY)?,
             floors: get(super::feed::META_FLOORS_KEY)?,
             indexes: get(super::index::META_BUILT_KEY)?,
             gc_epochs: gc_epochs.transpose()?.unwrap_or_default(),

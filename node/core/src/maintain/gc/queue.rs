@@ -1,75 +1,35 @@
 //! Candidates of garbage collection: keys whose tombstones or old clock entries may be deleted.
 //!
-//! The background scan finds the candidates. The queue is bounded; the next scan finds again any candidate
-//! that did not fit. Candidates are grouped by slot, since one GC round covers one slot.
+//! The table of due work supplies them, and waits while the queue is full. Candidates are grouped by slot,
+//! since one GC round covers one slot.
 
 use std::collections::BTreeMap;
 
 use crate::{
     message::gc::{Candidate, Goal},
-    model::versions::VersionSet,
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// Maximum number of keys that wait for a GC round.
 pub(crate) const WAITING_MAX: usize = 16_384;
 
-/// A record from which garbage collection may remove something.
-#[derive(Clone, Debug)]
-pub(crate) struct GcCandidate {
-    pub(super) record_key: RecordKey,
-    pub(crate) state: VersionSet,
-}
-
-impl GcCandidate {
-    /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry,
-    /// shard or duplicate.
-    pub(crate) fn of(record_key: &RecordKey, version_set: &VersionSet) -> Option<Self> {
-        version_set.has_garbage().then(|| Self {
-            record_key: record_key.clone(),
-            state: version_set.clone(),
-        })
-    }
-}
-
-/// The keys that wait for a GC round, and this node's count of tombstones.
+/// The keys that wait for a GC round.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, Goal)>>,
     count: usize,
-    /// Tombstones found in the current pass of the background scan, and in the last complete pass.
-    met: u64,
-    tombstones: u64,
 }
 
 impl Queue {
-    /// Counts the candidates of a scanned page, and queues the `proposal` of those that are due.
-    pub(crate) fn enqueue_due(
-        &mut self,
-        candidates: Vec<GcCandidate>,
-        proposal: impl Fn(&GcCandidate) -> Option<(u128, Goal)>,
-    ) {
-        for key in candidates {
-            self.met += u64::from(key.state.is_all_tombstones());
-            let Some(entry) = proposal(&key).filter(|_| self.count < WAITING_MAX) else {
-                continue;
-            };
-            let slot = self
-                .waiting
-                .entry(slot_of(key.record_key.token))
-                .or_default();
-            self.count += usize::from(slot.insert(key.record_key, entry).is_none());
-        }
+    /// True if a page of candidates fits, and those of an abandoned round. Neither is larger than a round.
+    pub(crate) const fn has_room(&self) -> bool {
+        self.count + 2 * ROUND_KEYS_MAX <= WAITING_MAX
     }
 
-    /// Restarts the count of tombstones, because the background scan begins a new pass.
-    pub(crate) const fn begin_pass(&mut self) {
-        self.met = 0;
-    }
-
-    /// Publishes the count of tombstones, because the background scan has completed a pass.
-    pub(crate) const fn end_pass(&mut self) {
-        self.tombstones = self.met;
+    /// Queues the digest and the goal to propose for a key, in place of earlier ones.
+    pub(crate) fn enqueue(&mut self, key: RecordKey, proposal: (u128, Goal)) {
+        let slot = self.waiting.entry(slot_of(key.token)).or_default();
+        self.count += usize::from(slot.insert(key, proposal).is_none());
     }
 
     /// Takes the candidates for the next GC round, from the first key-space slot after `last` that
@@ -116,11 +76,6 @@ impl Queue {
 
     pub(crate) const fn waiting_count(&self) -> usize {
         self.count
-    }
-
-    /// Number of tombstones on this node, as of the last complete scan.
-    pub(crate) const fn tombstones(&self) -> u64 {
-        self.tombstones
     }
 }
 

@@ -2,14 +2,17 @@
 //!
 //! The initiator keeps all state of a round. It resends unanswered requests a few times, and then
 //! abandons the round. That is harmless: raised GC epochs stay raised, and records that were
-//! not deleted stay. The keys wait for another round, or the background scan finds them again.
+//! not deleted stay. The keys wait for another round, or their rows of due work bring them back.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::{Instant, State};
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
-use super::{queue::Queue, voter::GcVoter};
+use super::{
+    queue::{Queue, WAITING_MAX},
+    voter::GcVoter,
+};
 use crate::{
     effect::{
         event::{Event, Mark},
@@ -280,10 +283,12 @@ impl TombstoneGc {
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
             let travel = cx.cluster.gossip.round_trip_max() * 3;
-            self.next = now
-                + cx.governor
-                    .untracked_pause(took.saturating_sub(travel))
-                    .max(took);
+            let mut pause = cx.governor.untracked_pause(took.saturating_sub(travel));
+            // A backlog means that clients delete faster than the governor lets the node collect.
+            if self.candidates.waiting_count() > WAITING_MAX / 2 {
+                pause = pause.min(took * 3);
+            }
+            self.next = now + pause.max(took);
         }
     }
 

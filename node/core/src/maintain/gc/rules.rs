@@ -1,10 +1,16 @@
 //! Decides when a key is due for garbage collection.
 
-use super::queue::GcCandidate;
+use quorate_ring::NodeUuid;
+
 use crate::{
+    cluster::Cluster,
     message::gc::Goal,
-    model::versions::{digest, mode::Compaction},
+    model::{
+        limits::Limits,
+        versions::{VersionSet, digest, mode::Compaction},
+    },
     runtime::context::Cx,
+    storage::RecordKey,
 };
 
 /// True if this node holds a hint for any key in this slot.
@@ -14,7 +20,7 @@ pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
 }
 
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
-fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
+pub(crate) fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
     cx.guessed_time_ms().checked_sub(age)
 }
@@ -24,30 +30,34 @@ pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     Some(touched_at_ms) <= cutoff_ms(cx)
 }
 
-/// Returns the digest and the goal that this node should propose for a key now, if any. Only a key's first
-/// owner proposes.
-pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Goal)> {
-    let state = &candidate.state;
-    let owners = cx.cluster.owners(&candidate.record_key);
-    if owners.first() != Some(&cx.cluster.me) {
-        return None;
-    }
-    let is_deleted = state.is_all_tombstones();
-    if is_deleted && is_past_tombstone_age(cx, state.touched_at_ms()) {
+/// True if a record has a value, and enough obsolete clock entries to be worth a round.
+pub(crate) fn has_long_clock(limits: &Limits, state: &VersionSet) -> bool {
+    limits.closed_epochs_min <= state.closed_epochs().len() && !state.is_all_tombstones()
+}
+
+/// Returns the data directories of a key's owners.
+pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeUuid> {
+    let owners = cluster.owners(key).into_iter();
+    owners
+        .filter_map(|owner| cluster.config.directory(owner))
+        .collect()
+}
+
+/// Returns the digest and the goal that a key's first owner should propose now, if any.
+pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Option<(u128, Goal)> {
+    if state.is_all_tombstones() && is_past_tombstone_age(cx, state.touched_at_ms()) {
         return Some((digest(state), Goal::Collect));
     }
     match state.rules().compaction() {
         Compaction::Fold(counter) => {
-            let directory = |owner: &_| cx.cluster.config.directory(*owner);
-            let directories: Vec<_> = owners.iter().filter_map(directory).collect();
+            let directories = owner_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
             let base = counter.propose(&directories, cutoff_ms(cx)?)?;
             Some((counter.part(&base)?, Goal::Fold(Box::new(base))))
         }
         Compaction::PruneClock => {
-            let is_long = cx.limits.closed_epochs_min <= state.closed_epochs().len();
-            (is_long && !is_deleted).then(|| (digest(state), Goal::Compact))
+            has_long_clock(cx.limits, state).then(|| (digest(state), Goal::Compact))
         }
     }
 }

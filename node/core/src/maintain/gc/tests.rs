@@ -12,7 +12,7 @@ use quorate_wire::{Limit, RingRequest, StagedChange};
 
 use crate::{
     effect::event::Event,
-    maintain::gc::{GcCandidate, proposal},
+    maintain::gc::proposal,
     message::{
         Message, RpcId, Verdict,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
@@ -42,19 +42,17 @@ fn deleted() -> (Fixture, String) {
     (fixture, key)
 }
 
-/// Lets the background scan find the key's tombstone, so that a GC round is due.
+/// Queues the key's tombstone, so that a GC round is due.
 fn scan(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
     let record = fixture.stored(key).expect("it has a tombstone");
-    let found = GcCandidate::of(&record_key, &record.version_set).expect("there is nothing else");
+    let proposed = (digest(&record.version_set), Goal::Collect);
     fixture
         .node
         .parts
         .gc
         .candidates
-        .enqueue_due(vec![found], |found| {
-            Some((digest(&found.state), Goal::Collect))
-        });
+        .enqueue(record_key, proposed);
     fixture.pass(1_100);
 }
 
@@ -181,14 +179,13 @@ fn folding() -> (Fixture, String) {
         .unwrap();
     let state = VersionSet::of_counter(counter);
     fixture.plant(&key, record(&record_key, state.clone()));
-    let found = GcCandidate::of(&record_key, &state).unwrap();
-    let proposed = proposal(&fixture.node.shared.cx(), &found);
+    let proposed = proposal(&fixture.node.shared.cx(), &record_key, &state).unwrap();
     fixture
         .node
         .parts
         .gc
         .candidates
-        .enqueue_due(vec![found], |_| proposed.clone());
+        .enqueue(record_key, proposed);
     fixture.pass(1_100);
     for _ in ["vote", "fence"] {
         let mut questions = sent(&mut fixture);
@@ -469,33 +466,4 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     assert_eq!(sent, gc_epoch);
     fixture.durable(to, id);
     fixture.written(put);
-}
-
-#[test]
-fn a_scrub_that_begins_again_counts_tombstones_anew() {
-    let mut fixture = Fixture::new(1);
-    fixture.pass(2_000);
-    for key in 0..600 {
-        fixture.delete(&key.to_string(), None);
-    }
-    let scrub = |fixture: &mut Fixture, begin| {
-        fixture
-            .node
-            .parts
-            .sync
-            .on_scrub_request(&fixture.node.shared.cx(), begin)
-    };
-    // After a restart, the node begins a background scan by itself.
-    fixture.restart();
-    let is_under_way = (0..5_000).any(|_| {
-        fixture.pass(1);
-        scrub(&mut fixture, false).reached_millionths > 0
-    });
-    assert!(is_under_way);
-    let passes = scrub(&mut fixture, true).passes;
-    while scrub(&mut fixture, false).passes == passes {
-        fixture.pass(1);
-    }
-    // The scan reads the last Merkle leaf of each page twice, so the count may be a little high.
-    assert!((600..605).contains(&fixture.node.view().tombstones().0));
 }

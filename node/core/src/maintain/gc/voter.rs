@@ -162,7 +162,7 @@ impl GcVoter {
             work,
         };
         self.tasks.insert(task, open);
-        for candidate in candidates {
+        let jobs = candidates.into_iter().map(|candidate| {
             let record_key = candidate.record_key;
             let job = match candidate.goal {
                 Goal::Fold(base) if commits => Job::Fold(base),
@@ -177,7 +177,15 @@ impl GcVoter {
                 }),
                 Goal::Collect | Goal::Compact => Job::Read,
             };
-            cx.submit_for(Caller::Gc(task), &record_key, job);
+            (record_key, job)
+        });
+        let mut jobs = jobs.peekable();
+        while jobs.peek().is_some() {
+            cx.together(|cx| {
+                for (record_key, job) in jobs.by_ref().take(cx.limits.slice_keys()) {
+                    cx.submit_for(Caller::Gc(task), &record_key, job);
+                }
+            });
         }
         self.reply_if_complete(cx, task);
     }

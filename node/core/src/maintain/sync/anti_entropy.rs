@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::Limit;
+use quorate_wire::{JobProgress, Limit};
 
 use self::{
     answer::PendingAnswer,
@@ -38,17 +38,14 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    effect::{event::Event, outbox::Purpose},
-    maintain::{
-        expiry::Expiry,
-        gc::{self, queue::Queue},
-    },
+    effect::{api::Moment, event::Event, outbox::Purpose},
+    maintain::due::Due,
     message::{
         RpcId,
         maintenance::ScrubProgress,
         sync::{AskRoots, BatchLimits, KeyRange, TreeMessage, TreeReadiness},
     },
-    replica::{Done, RecordChange, Refusal},
+    replica::{Done, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
     storage::{RecordKey, ScanResult, Ticket},
 };
@@ -98,8 +95,6 @@ pub(crate) struct AntiEntropy {
     scan_begun: Instant,
     /// Schedules the scrub: the periodic scan of all records for disk damage.
     scrub: Scrub,
-    /// The records whose expired values wait for removal.
-    expiry: Expiry,
     drops: Drops,
     /// How many times operators have requested anti-entropy with all peers.
     repair_seq: u64,
@@ -109,15 +104,15 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    /// `scrub` is the stored progress of the scrub.
+    pub(crate) fn new(cluster: &Cluster, scrub: Option<&Bytes>) -> Self {
         let now = cluster.now.mono;
+        let scrub = Scrub::new(scrub, now);
+        let life = cluster.gossip.life();
+        let mut forest = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
+        forest.move_audit_to(scrub.next_token());
         Self {
-            forest: Forest::new(
-                &cluster.context_key,
-                cluster.me,
-                cluster.gossip.life(),
-                cluster.tree_depth(),
-            ),
+            forest,
             layout: Layout::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -126,8 +121,7 @@ impl AntiEntropy {
             next_tick: now,
             scan_paused_until: now,
             scan_begun: now,
-            scrub: Scrub::new(now),
-            expiry: Expiry::default(),
+            scrub,
             drops: Drops::default(),
             repair_seq: 0,
             behind: (0, None),
@@ -183,9 +177,7 @@ impl AntiEntropy {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
         self.refresh_pairs(cx);
-        if self.expiry.take_scan_due(cx) {
-            self.scrub.expedite_next_pass();
-        }
+        self.scrub.save_if_due(cx);
         let started = cx.cluster.started;
         let led = self
             .pairs
@@ -241,7 +233,7 @@ impl AntiEntropy {
     /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
     fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let audit = self.scrub.is_due(now) && self.expiry.next_timeout(now).is_none();
+        let audit = self.scrub.is_due(now);
         if now < self.scan_paused_until || (!self.forest.has_leaves_to_scan() && !audit) {
             return;
         }
@@ -251,7 +243,7 @@ impl AntiEntropy {
         if let Some(command) = self.forest.begin_scan(cx.out.new_ticket(), audit) {
             self.scan_begun = now;
             if audit {
-                self.scrub.ensure_pass_started();
+                self.scrub.ensure_pass_started(now);
             }
             cx.out.scan(Purpose::Trees, command);
         }
@@ -486,7 +478,7 @@ impl AntiEntropy {
     fn on_tree_scan_page(
         &mut self,
         cx: &mut Cx<'_>,
-        candidates: &mut Queue,
+        due: &mut Due,
         recovering: usize,
         ticket: Ticket,
         items: ScanResult<'_>,
@@ -512,13 +504,8 @@ impl AntiEntropy {
         let records = items.as_ref().map_or(0, Vec::len);
         self.scrub.record_page(records, bytes, progress.damaged);
         self.scrub.reread_damaged(cx, recovering);
-        self.expiry.queue_expired(cx, progress.mortal);
-        if progress.is_first {
-            candidates.begin_pass();
-        }
-        candidates.enqueue_due(progress.gc_candidates, |key| gc::proposal(cx, key));
-        if progress.round {
-            candidates.end_pass();
+        for (key, held) in &progress.records {
+            due.audit_record(cx, key, held);
         }
         if progress.corrected > 0 {
             let leaves = progress.corrected;
@@ -532,19 +519,11 @@ impl AntiEntropy {
         let took = now.since(self.scan_begun).max(Duration::from_millis(1));
         let pause = cx.governor.pause_after_step(Work::Scrub, took);
         self.scan_paused_until = now + pause;
-        if !self.forest.has_leaves_to_scan() {
-            let per_second = cx.limits.scrub_bytes_per_second;
-            self.scan_paused_until =
-                now + pause.max(self.scrub.pause_after_page(bytes, per_second));
-        }
+        self.scrub.advance(cx, self.forest.next_token(), bytes);
         if progress.round {
             self.scrub.on_scan_complete(cx);
+            due.on_scrub_ended(now);
         }
-    }
-
-    /// Schedules the expiry of a record that the store has written.
-    pub(crate) fn on_record_changed(&mut self, change: &RecordChange) {
-        self.expiry.track_stored_record(&change.new);
     }
 
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
@@ -636,12 +615,11 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles a page of the store that anti-entropy has requested. Keys whose tombstones may be
-    /// collected are added to `candidates`.
+    /// Handles a page of the store that anti-entropy has requested. `due` gets the scrub's records.
     pub(crate) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        candidates: &mut Queue,
+        due: &mut Due,
         recovering: usize,
         ticket: Ticket,
         items: ScanResult<'_>,
@@ -653,7 +631,7 @@ impl AntiEntropy {
                 .on_page_scanned(cx, &mut self.forest, items, more);
         }
         if self.forest.is_waiting_for(ticket) {
-            return self.on_tree_scan_page(cx, candidates, recovering, ticket, items, more);
+            return self.on_tree_scan_page(cx, due, recovering, ticket, items, more);
         }
         let mut trees = Trees {
             forest: &mut self.forest,
@@ -703,7 +681,6 @@ impl AntiEntropy {
         if self.next_tick <= now {
             self.tick(cx);
         }
-        self.expiry.remove_expired_batch(cx);
         self.scrub.reread_damaged(cx, recovering);
         self.scan_next_page(cx);
         self.drops.on_timeout(cx, &self.forest);
@@ -721,7 +698,6 @@ impl AntiEntropy {
 
     /// When `timeout` should be called next.
     pub(crate) fn poll_timeout(&self) -> Instant {
-        let expiry = self.expiry.next_timeout(self.next_tick);
         let next_timeout = self
             .sessions
             .values()
@@ -732,8 +708,6 @@ impl AntiEntropy {
         if !self.forest.is_scanning() {
             let scan = if self.forest.has_leaves_to_scan() {
                 self.scan_paused_until
-            } else if let Some(expiry) = expiry {
-                expiry
             } else {
                 self.scrub
                     .next_timeout()
@@ -741,7 +715,7 @@ impl AntiEntropy {
             };
             next = next.min(scan);
         }
-        expiry.map_or(next, |expiry| next.min(expiry))
+        next
     }
 
     /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
@@ -750,11 +724,16 @@ impl AntiEntropy {
         let now = cx.now.mono;
         if begin {
             if self.scrub.request_pass(now) {
-                self.forest.restart_audit();
+                self.forest.move_audit_to(0);
             }
             self.scan_paused_until = now;
         }
-        self.scrub.progress(now, self.forest.scanned_millionths())
+        self.scrub.progress(cx.now)
+    }
+
+    /// Returns the scrub's rate and time left, if a pass is in progress.
+    pub(crate) fn scrub_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.scrub.job_progress(now)
     }
 
     /// Returns the ids of the sessions in progress.
@@ -782,16 +761,14 @@ impl AntiEntropy {
     }
 
     /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
-    /// finished, and the expired values that it found are removed.
+    /// finished.
     pub(crate) fn has_scrubbed(&self, request_seq: u64) -> bool {
-        self.scrub.has_fulfilled(request_seq)
-            && self.forest.next_dropped_bucket().is_none()
-            && self.expiry.next_timeout(self.next_tick).is_none()
+        self.scrub.has_fulfilled(request_seq) && self.forest.next_dropped_bucket().is_none()
     }
 
-    /// When the last scrub, a scan of all records for damage, ended.
-    pub(crate) fn last_scrub_at(&self) -> Option<Instant> {
-        self.scrub.last_pass_ended_at()
+    /// How many milliseconds ago the last scrub ended.
+    pub(crate) fn ms_since_scrub(&self, now: Moment) -> Option<u64> {
+        self.scrub.progress(now).ended_ms_ago
     }
 
     /// Checks the Merkle trees against all records of a store, and describes a difference. None if they

@@ -2,8 +2,9 @@
 //! data.
 //!
 //! The audit of the Merkle trees reads the pages, so one scan serves both. This module decides when
-//! the next page and the next pass may begin, within a limit of bytes per second and the pauses of
-//! the governor. A pass that an operator requested ignores the byte limit.
+//! the next page and the next pass may begin. A pass is spread over `scrub_period`, since nothing but the
+//! search for damage depends on it. Only the governor paces a pass that an operator requested. The progress
+//! is stored, so that a pass goes on after a restart.
 //!
 //! Each damaged record is read once more *from the disk*, bypassing all caches. That read counts
 //! and reports the damage, and starts a recovery from the other replicas. Only a few recoveries run
@@ -12,14 +13,20 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use bytes::Bytes;
 use quorate_gossip::Instant;
+use quorate_wire::JobProgress;
+use serde::{Deserialize, Serialize};
 
 use crate::{
-    effect::event::Event,
+    effect::{api::Moment, event::Event, outbox::Continuation},
     message::maintenance::ScrubProgress,
     replica::{Caller, Done, Job, Refusal},
-    runtime::context::Cx,
-    storage::{BucketId, RecordKey},
+    runtime::{
+        context::Cx,
+        meter::{Meter, millionths_below},
+    },
+    storage::{BucketId, RecordKey, Write, metadata::Format, ring::META_SCRUB_KEY},
 };
 
 /// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
@@ -27,8 +34,12 @@ use crate::{
 pub(crate) const REREAD_TASK: u64 = 0;
 /// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
 const PAGE_STEP: Duration = Duration::from_millis(50);
-/// The pause between two scrub passes if values have expired, since only a pass frees their space.
-const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
+/// The progress is stored this often, if it has changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const FORMAT: Format = Format {
+    magic: *b"QSCR",
+    version: 1,
+};
 /// Maximum number of damaged records that the scrub rereads at once.
 const REREADS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
@@ -36,7 +47,7 @@ const REREAD_INTERVAL: Duration = Duration::from_millis(100);
 /// A collection is never split over nodes, so each pass warns of one with this many items.
 const MANY_ITEMS: u64 = 1_000_000;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Pass {
     /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
     request_seq: u64,
@@ -44,11 +55,21 @@ struct Pass {
     bytes: u64,
     damaged: u64,
     /// The token and the bucket of the last record, and how many records in a row had them.
+    #[serde(skip)]
     collection: (Option<(u64, BucketId)>, u64),
-    /// True if values have expired since the pass began.
-    has_missed: bool,
+    /// All records with lower tokens have been read.
+    next_token: u64,
     /// True if all pages have been read.
     read: bool,
+}
+
+/// What a restart keeps. [`Scrub`] describes the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Saved {
+    wished: u64,
+    fulfilled: u64,
+    pass: Option<Pass>,
+    last: Option<(Pass, u64)>,
 }
 
 /// Schedules this node's scrub: the repeated scan of all records for disk damage.
@@ -59,9 +80,12 @@ pub(crate) struct Scrub {
     passes: u64,
     /// The scan over all records that is in progress, if any.
     pass: Option<Pass>,
-    /// The last completed scan over all records, and when it ended.
-    last: Option<(Pass, Instant)>,
-    /// The earliest time at which the next scan over all records may start.
+    /// The last completed scan over all records, and when it ended, in unix milliseconds.
+    last: Option<(Pass, u64)>,
+    meter: Meter,
+    saved: Saved,
+    next_save: Instant,
+    /// The earliest time at which the next page may be read.
     from: Instant,
     /// Damaged records that have not been read again yet.
     due: VecDeque<RecordKey>,
@@ -70,13 +94,22 @@ pub(crate) struct Scrub {
 }
 
 impl Scrub {
-    pub(crate) const fn new(now: Instant) -> Self {
+    /// Goes on from the `stored` progress. If that is missing or damaged, a new pass begins.
+    pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
+        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        let saved: Saved = stored.and_then(parse).unwrap_or_default();
+        let Pass {
+            bytes, next_token, ..
+        } = saved.pass.unwrap_or_default();
         Self {
-            wished: 0,
-            fulfilled: 0,
+            wished: saved.wished,
+            fulfilled: saved.fulfilled,
             passes: 0,
-            pass: None,
-            last: None,
+            pass: saved.pass,
+            last: saved.last,
+            meter: Meter::new(now, bytes, millionths_below(next_token)),
+            saved,
+            next_save: now + SAVE_INTERVAL,
             from: now,
             due: VecDeque::new(),
             paused_until: now,
@@ -88,6 +121,7 @@ impl Scrub {
     /// restart. A pass that serves an earlier request continues, and another one follows it.
     pub(crate) fn request_pass(&mut self, now: Instant) -> bool {
         self.wished += 1;
+        self.next_save = now;
         self.from = now;
         if self.is_requested() {
             return false;
@@ -101,12 +135,27 @@ impl Scrub {
         self.fulfilled >= request_seq
     }
 
-    /// Shortens the pause before the next pass, because expired values wait for removal.
-    pub(crate) fn expedite_next_pass(&mut self) {
-        if let Some(pass) = &mut self.pass {
-            pass.has_missed = true;
-        } else if let Some(ended) = self.last_pass_ended_at() {
-            self.from = self.from.min(ended + EXPIRY_PAUSE);
+    /// The token at which the scrub goes on.
+    pub(crate) fn next_token(&self) -> u64 {
+        self.pass.map_or(0, |pass| pass.next_token)
+    }
+
+    /// Stores the progress from time to time, but not past a damaged record that waits for its second read.
+    pub(crate) fn save_if_due(&mut self, cx: &mut Cx<'_>) {
+        if cx.now.mono < self.next_save || !self.is_idle() {
+            return;
+        }
+        self.next_save = cx.now.mono + SAVE_INTERVAL;
+        let saved = Saved {
+            wished: self.wished,
+            fulfilled: self.fulfilled,
+            pass: self.pass,
+            last: self.last,
+        };
+        if std::mem::replace(&mut self.saved, saved) != saved {
+            let bytes = rmp_serde::to_vec(&saved).expect("numbers can be encoded");
+            let write = Write::meta(META_SCRUB_KEY, FORMAT.encode(|out| out.extend(bytes)));
+            cx.out.persist(vec![write], Continuation::Nothing);
         }
     }
 
@@ -117,15 +166,11 @@ impl Scrub {
 
     /// True if the scrub may read its next page from the store.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.is_idle() && (self.is_reading() || self.from <= now)
+        self.is_idle() && self.from <= now
     }
 
     fn is_idle(&self) -> bool {
         self.due.is_empty() && self.looking == 0
-    }
-
-    fn is_reading(&self) -> bool {
-        self.pass.as_ref().is_some_and(|pass| !pass.read)
     }
 
     /// When the scrub's next step is due; None while it rereads damaged records.
@@ -137,7 +182,10 @@ impl Scrub {
     }
 
     /// Records that the scan has requested a page, and starts a pass if none is running.
-    pub(crate) fn ensure_pass_started(&mut self) {
+    pub(crate) fn ensure_pass_started(&mut self, now: Instant) {
+        if self.pass.is_none() {
+            self.meter = Meter::new(now, 0, 0);
+        }
         let request_seq = self.wished;
         self.pass.get_or_insert_with(|| Pass {
             request_seq,
@@ -177,13 +225,18 @@ impl Scrub {
         }
     }
 
-    /// How long to pause after a page of this size.
-    pub(crate) fn pause_after_page(&self, bytes: usize, per_second: u64) -> Duration {
-        if self.is_requested() {
-            return Duration::ZERO;
+    /// Records that a page of `bytes` has brought the pass to `next_token`, and decides when it goes on.
+    pub(crate) fn advance(&mut self, cx: &Cx<'_>, next_token: u64, bytes: usize) {
+        let Some(pass) = &mut self.pass else {
+            return;
+        };
+        let now = cx.now.mono;
+        let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
+        self.meter
+            .advance(now, bytes as u64, millionths_below(next_token));
+        if !self.is_requested() {
+            self.from = self.from.max(now + pause_after_page(cx, tokens, bytes));
         }
-        let micros = (bytes as u64).saturating_mul(1_000_000) / per_second.max(1);
-        Duration::from_micros(micros).max(PAGE_STEP)
     }
 
     /// Records that the scan has read all records. The pass ends once the damaged ones have been
@@ -239,43 +292,60 @@ impl Scrub {
             bytes: pass.bytes,
             damaged: pass.damaged,
         });
-        let has_missed = pass.has_missed;
-        self.last = Some((pass, cx.now.mono));
-        if has_missed {
-            self.expedite_next_pass();
-        }
+        self.last = Some((pass, cx.now.wall_ms));
         if self.fulfilled < self.wished {
             self.from = cx.now.mono;
         }
     }
 
-    /// When the last complete scan of all records ended.
-    pub(crate) fn last_pass_ended_at(&self) -> Option<Instant> {
-        self.last.as_ref().map(|(_, at)| *at)
+    /// The rate and the time left, if a pass is in progress.
+    pub(crate) fn job_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.pass.map(|_| self.meter.progress(now))
     }
 
-    /// The progress of the current or last pass. `reached_millionths` is the part of the token
-    /// space that has been read.
-    pub(crate) fn progress(&self, now: Instant, reached_millionths: u32) -> ScrubProgress {
+    /// The progress of the current or last pass.
+    pub(crate) fn progress(&self, now: Moment) -> ScrubProgress {
         let last = self.last.as_ref();
         let shown = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
-        let ago = |at: Instant| u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX);
         ScrubProgress {
             wished: self.wished,
             fulfilled: self.fulfilled,
             passes: self.passes,
             running: self.pass.is_some(),
             reached_millionths: match &self.pass {
-                Some(pass) if !pass.read => reached_millionths,
+                Some(pass) if !pass.read => millionths_below(pass.next_token),
                 Some(_) => 1_000_000,
                 None => 0,
             },
             records: shown.map_or(0, |pass| pass.records),
             bytes: shown.map_or(0, |pass| pass.bytes),
             damaged: shown.map_or(0, |pass| pass.damaged),
-            ended_ms_ago: last.map(|(_, at)| ago(*at)),
+            ended_ms_ago: last.map(|(_, at)| now.wall_ms.saturating_sub(*at)),
         }
     }
+}
+
+/// Returns the part of `scrub_period` that belongs to a page whose records span this many tokens.
+fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
+    let (ring, limits) = (&cx.cluster.ring, cx.limits);
+    let copies_of = |placement| {
+        ring.counts(placement)
+            .map(|(_, count)| u128::from(count))
+            .sum::<u128>()
+    };
+    let copies = cx
+        .cluster
+        .catalogue
+        .placements()
+        .into_iter()
+        .map(copies_of)
+        .max();
+    // A node owns only a part of the tokens. A jump over those of other nodes gets the longest pause.
+    let owned = (copies.unwrap_or(1) << u64::BITS) / ring.members().len().max(1) as u128;
+    let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
+    let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.audit_pause);
+    let micros = (bytes as u64).saturating_mul(1_000_000) / limits.scrub_bytes_per_second.max(1);
+    spread.max(Duration::from_micros(micros)).max(PAGE_STEP)
 }
 
 #[cfg(test)]
@@ -283,40 +353,56 @@ mod tests {
     use super::*;
     use crate::{
         effect::api::Output,
-        node::fixture::{record_key, shared},
+        node::fixture::{Fixture, record_key, shared},
     };
 
     #[test]
     fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
-        let mut scrub = Scrub::new(Instant::START);
+        let mut scrub = Scrub::new(None, Instant::START);
         scrub.request_pass(Instant::START);
         scrub.on_scan_complete(&mut shared(3).cx());
         assert!(scrub.is_due(Instant::START));
     }
 
     #[test]
-    fn values_that_expire_during_or_after_a_pass_shorten_the_pause() {
-        for (during, after) in [(false, false), (true, false), (false, true)] {
-            let mut shared = shared(3);
-            let mut scrub = Scrub::new(Instant::START);
-            scrub.ensure_pass_started();
-            if during {
-                scrub.expedite_next_pass();
-            }
-            scrub.on_scan_complete(&mut shared.cx());
-            if after {
-                scrub.expedite_next_pass();
-            }
-            let soon = shared.cluster.now.mono + EXPIRY_PAUSE;
-            assert_eq!(scrub.is_due(soon), during || after);
+    fn a_pass_is_spread_over_thirty_days_whatever_part_of_the_ring_the_node_owns() {
+        for (members, owned) in [(3, u64::MAX), (6, u64::MAX / 2)] {
+            let pages = 10_000;
+            let pause = pause_after_page(&shared(members).cx(), owned / u64::from(pages), 50_000);
+            assert_eq!((pause * pages).as_secs().div_ceil(86_400), 30);
         }
+    }
+
+    #[test]
+    fn a_pass_goes_on_after_a_restart_and_hurries_for_an_operator() {
+        let mut fixture = Fixture::new(1);
+        fixture.pass(2_000);
+        for key in 0..1_200 {
+            fixture.put(&key.to_string(), |_| ());
+        }
+        fixture.pass(2_000);
+        // Each process reads one page at its start, and then pauses.
+        let mut reached = 0;
+        for _ in 0..3 {
+            fixture.restart();
+            fixture.pass(12_000);
+            let progress = fixture.node.scrub(false);
+            assert!(
+                progress.running && reached < progress.reached_millionths,
+                "{progress:?}"
+            );
+            reached = progress.reached_millionths;
+        }
+        let wished = fixture.node.scrub(true).wished;
+        fixture.pass(50);
+        assert_eq!(fixture.node.scrub(false).fulfilled, wished);
     }
 
     #[test]
     fn a_pass_warns_once_of_a_large_collection() {
         let mut shared = shared(3);
-        let mut scrub = Scrub::new(Instant::START);
-        scrub.ensure_pass_started();
+        let mut scrub = Scrub::new(None, Instant::START);
+        scrub.ensure_pass_started(Instant::START);
         for (name, items, warnings) in [
             ("a", MANY_ITEMS - 1, 0),
             ("b", 1, 0),
@@ -339,11 +425,11 @@ mod tests {
         for is_damaged in [false, true] {
             let mut shared = shared(3);
             let damaged = is_damaged.then(|| record_key(&shared.cluster, "cart"));
-            let mut scrub = Scrub::new(Instant::START);
-            scrub.ensure_pass_started();
+            let mut scrub = Scrub::new(None, Instant::START);
+            scrub.ensure_pass_started(Instant::START);
             scrub.record_page(1, 100, damaged.into_iter().collect());
             scrub.on_scan_complete(&mut shared.cx());
-            assert_eq!(scrub.last_pass_ended_at().is_none(), is_damaged);
+            assert_eq!(scrub.last.is_none(), is_damaged);
         }
     }
 }

@@ -164,13 +164,4 @@ impl VersionSet {
             Compaction::Fold(_) => Vec::new(),
         }
     }
-
-    /// True if garbage collection may be able to delete this record, or to shrink it.
-    pub(crate) fn has_garbage(&self) -> bool {
-        self.is_all_tombstones()
-            || match self.rules().compaction() {
-                Compaction::PruneClock => !self.closed_epochs().is_empty(),
-                Compaction::Fold(counter) => counter.may_fold(),
-            }
-    }
 }

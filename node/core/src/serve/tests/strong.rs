@@ -7,7 +7,6 @@ use quorate_wire::{FeedRequest, WriteReply};
 
 use super::*;
 use crate::{
-    maintain::gc::GcCandidate,
     message::{
         fetch::Fetched,
         gc::{Candidate, GcReadiness, Goal},
@@ -255,18 +254,14 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
         ..WriteRequest::default()
     }));
     let tombstone = agree(&mut fixture, &key).remove(0);
-    let found = GcCandidate::of(
-        &locate(&fixture, &key).0,
-        &decode(&fixture, &key, &tombstone),
-    );
+    let record_key = locate(&fixture, &key).0;
+    let proposed = (digest(&decode(&fixture, &key, &tombstone)), Goal::Collect);
     fixture
         .node
         .parts
         .gc
         .candidates
-        .enqueue_due(vec![found.unwrap()], |found| {
-            Some((digest(&found.state), Goal::Collect))
-        });
+        .enqueue(record_key, proposed);
     fixture.pass(1_100);
     for (from, (id, _)) in gc_messages(&mut fixture) {
         let body = GcMessage::Voted {

@@ -25,12 +25,8 @@ use self::saved::{BATCH_LEAVES, Saved};
 use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
-    maintain::gc::GcCandidate,
     message::BucketId,
-    model::{
-        key::successor,
-        versions::{ContextKey, VersionSet},
-    },
+    model::{key::successor, versions::ContextKey},
     replica::{Held, RecordChange, Replica, hash::Hasher},
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket,
@@ -180,12 +176,8 @@ pub(crate) struct PageFindings {
     pub(crate) corrected: u64,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
-    /// Records with expiring values, each with its first expiry time.
-    pub(crate) mortal: Vec<(RecordKey, u64)>,
-    /// Records that are candidates for garbage collection.
-    pub(crate) gc_candidates: Vec<GcCandidate>,
-    /// True if this is the first page of a pass over all records.
-    pub(crate) is_first: bool,
+    /// The records that a pass over all of them has read.
+    pub(crate) records: Vec<(RecordKey, Held)>,
     /// True if the scan reached the end of the token space.
     pub(crate) round: bool,
 }
@@ -307,21 +299,21 @@ impl Forest {
         }
     }
 
-    /// Restarts the audit, the background check of hashes against records, at the first leaf. A page
-    /// that the audit is still reading will be ignored.
-    pub(crate) fn restart_audit(&mut self) {
-        self.cursor = 0;
+    /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
+    /// the audit is still reading will be ignored.
+    pub(crate) fn move_audit_to(&mut self, token: u64) {
+        self.cursor = self.depth.leaf_of(token);
         self.scan.take_if(|scan| scan.reason == Reason::Audit);
     }
 
-    /// The part of the token space that the current background scan has covered, in millionths.
-    pub(crate) fn scanned_millionths(&self) -> u32 {
-        let leaves = u64::from(if self.is_built() {
+    /// The token at which the current pass over all records goes on.
+    pub(crate) fn next_token(&self) -> u64 {
+        let leaf = if self.is_built() {
             self.cursor
         } else {
             self.frontier
-        });
-        u32::try_from(leaves * 1_000_000 / u64::from(self.depth.leaves())).unwrap_or(1_000_000)
+        };
+        self.depth.first_token(leaf).unwrap_or(0)
     }
 
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
@@ -491,8 +483,6 @@ impl Forest {
         let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return progress;
         };
-        progress.is_first = matches!(open.reason, Reason::First | Reason::Audit)
-            && open.start == self.depth.start_key(0);
         if let Ok(items) = items {
             for (store_key, value) in items {
                 self.inspect_record(
@@ -525,7 +515,10 @@ impl Forest {
         let reason = open.reason;
         let corrected = self.replace_leaf_hashes(open, span, blind, replica, catalogue);
         match reason {
-            Reason::First => self.frontier = end,
+            Reason::First => {
+                self.frontier = end;
+                self.cursor = 0;
+            }
             Reason::Unread => {}
             Reason::Doubt => progress.corrected = corrected,
             Reason::Audit => {
@@ -558,13 +551,9 @@ impl Forest {
             scan.found.insert(record_key, hash);
             return;
         }
-        if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
-            told.mortal.push((record_key.clone(), at_ms));
-        }
         let is_single = matches!(scan.reason, Reason::Unread | Reason::Doubt);
-        if !is_single && let Some(version_set) = held.version_set() {
-            told.gc_candidates
-                .extend(GcCandidate::of(&record_key, version_set));
+        if !is_single {
+            told.records.push((record_key.clone(), held.clone()));
         }
         if !is_single && held.is_suspect() {
             told.damaged.push(record_key.clone());

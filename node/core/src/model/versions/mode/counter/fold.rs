@@ -15,6 +15,13 @@ impl Counter {
         self.shards.len() > 1 || !self.duplicates.is_empty()
     }
 
+    /// True if [`propose`](Self::propose) will find something to fold for these `owners`, once it is old.
+    pub(crate) fn has_closed_part(&self, owners: &[NodeUuid]) -> bool {
+        // Each owner keeps its newest shard open.
+        let open = owners.iter().filter_map(|owner| self.newest_of(*owner));
+        !self.duplicates.is_empty() || open.count() < self.shards.len()
+    }
+
     /// Returns the actor under which a data directory goes on counting, if it has a shard.
     #[must_use]
     pub fn newest_of(&self, uuid: NodeUuid) -> Option<Actor> {

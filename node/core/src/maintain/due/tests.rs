@@ -1,0 +1,97 @@
+//! Tests of the table of due work, on a node whose scrub rests.
+
+use super::*;
+use crate::{node::fixture::Fixture, storage::gap::Gap};
+
+/// Returns a node whose cursors have passed the present, with a value that expires in a second.
+fn with_session() -> Fixture {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(3_000);
+    fixture.put("session", |write| write.ttl_ms = Some(1_000));
+    fixture
+}
+
+fn is_removed(fixture: &Fixture) -> bool {
+    fixture
+        .stored("session")
+        .unwrap()
+        .version_set
+        .is_all_tombstones()
+}
+
+fn lose_rows(fixture: &mut Fixture) {
+    let rows = fixture.table(Table::Due).into_iter();
+    fixture.write(rows.map(|(row, _)| due::delete(row)).collect());
+}
+
+#[test]
+fn a_row_behind_the_cursor_is_found() {
+    let mut fixture = with_session();
+    fixture.pass(10_000);
+    assert!(!is_removed(&fixture), "a slow clock may still show it");
+    fixture.pass(4_000);
+    assert!(is_removed(&fixture));
+    assert_eq!(fixture.table(Table::Due).len(), 1, "the tombstone's");
+}
+
+#[test]
+fn an_expiry_outlasts_a_full_disk() {
+    let mut fixture = with_session();
+    fixture.is_disk_full = true;
+    fixture.pass(15_000);
+    fixture.is_disk_full = false;
+    fixture.pass(7_000);
+    assert!(is_removed(&fixture));
+}
+
+#[test]
+fn a_stale_row_goes_and_its_value_stays() {
+    let mut fixture = Fixture::new(1);
+    fixture.put("session", |_| ());
+    let key = fixture.record_key("session");
+    fixture.write(
+        Kind::ALL
+            .map(|kind| due::put(Need { kind, second: 0 }.row(&key), 1))
+            .into(),
+    );
+    fixture.restart();
+    fixture.pass(3_000);
+    assert!(fixture.table(Table::Due).is_empty() && !is_removed(&fixture));
+}
+
+#[test]
+fn lost_rows_are_built_again() {
+    let mut fixture = with_session();
+    lose_rows(&mut fixture);
+    fixture.node.handle_gaps(vec![Gap {
+        bucket: None,
+        first: 0,
+        last: 0,
+    }]);
+    fixture.pass(14_000);
+    assert!(is_removed(&fixture));
+}
+
+#[test]
+fn the_scrub_adds_the_missing_row_of_overdue_work() {
+    let mut fixture = with_session();
+    lose_rows(&mut fixture);
+    fixture.pass(40_000);
+    assert!(!is_removed(&fixture));
+    fixture.node.scrub(true);
+    fixture.pass(3_000);
+    assert!(is_removed(&fixture));
+}
+
+#[test]
+fn tombstones_are_counted_as_they_come_and_after_a_restart() {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(2_000);
+    for key in 0..600 {
+        fixture.delete(&key.to_string(), None);
+    }
+    assert_eq!(fixture.node.view().tombstones().0, 600);
+    fixture.restart();
+    fixture.pass(3_000);
+    assert_eq!(fixture.node.view().tombstones().0, 600);
+}
