@@ -107,6 +107,9 @@ pub enum RangeKind {
         held: BTreeSet<u64>,
         /// The placements whose records the new owner does not need in this range. They are left out too.
         unwanted: Vec<Placement>,
+        /// The only bucket to read, for the refill of its gap.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        only: Option<BucketId>,
         /// The source stops its scan after about this many bytes.
         bytes_max: usize,
     },

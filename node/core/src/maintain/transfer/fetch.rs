@@ -13,14 +13,17 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::merge::Page;
+use super::{merge::Page, plan::Transfer};
 use crate::{
     effect::outbox::Purpose,
     message::range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
     model::key::successor,
     replica::{OpHandle, absence::Watch, hash::Hasher},
     runtime::{context::Cx, gather::Gather, governor::PageWork, operation::Reply},
-    storage::{Bounds, Command, ScanResult, Table, Ticket, scan::StoreRange},
+    storage::{
+        Bounds, BucketId, Command, ScanResult, Table, Ticket,
+        scan::{StoreRange, bucket_of},
+    },
 };
 
 /// The pause before a refused step is repeated.
@@ -54,6 +57,7 @@ enum FetchStep {
 pub(super) struct Fetcher {
     handle: OpHandle,
     source: NodeId,
+    bucket: Option<BucketId>,
     unwanted: Vec<Placement>,
     call: Gather<ReadRange, ()>,
     /// The part of the range for which no page has arrived.
@@ -71,14 +75,15 @@ impl Fetcher {
     pub(super) fn new(
         cx: &Cx<'_>,
         handle: OpHandle,
-        source: NodeId,
+        range: Transfer,
         keys: StoreRange,
         unwanted: Vec<Placement>,
         page_bytes: usize,
     ) -> Self {
         Self {
             handle,
-            source,
+            source: range.source,
+            bucket: range.bucket,
             unwanted,
             call: Gather::new(handle),
             unfetched: keys,
@@ -125,12 +130,15 @@ impl Fetcher {
 
     fn scan_own_page(&mut self, cx: &mut Cx<'_>) {
         let keys = self.unfetched.clone();
-        let bounds = Bounds::new(
-            keys.start.clone(),
-            keys.end.clone(),
-            TRANSFER_PAGE_RECORDS,
-            self.page_bytes,
-        );
+        let bounds = Bounds {
+            only: self.bucket,
+            ..Bounds::new(
+                keys.start.clone(),
+                keys.end.clone(),
+                TRANSFER_PAGE_RECORDS,
+                self.page_bytes,
+            )
+        };
         let may_claim = !cx.replica.is_removing(keys.tokens());
         let watch = cx.replica.watch(keys.clone());
         self.window = Some(Window {
@@ -193,6 +201,7 @@ impl Fetcher {
         let kind = RangeKind::Transfer {
             held: window.held.iter().map(|(_, hash, _)| *hash).collect(),
             unwanted: self.unwanted.clone(),
+            only: self.bucket,
             bytes_max: self.page_bytes,
         };
         let request = ReadRange::new(kind, window.keys.clone(), TRANSFER_PAGE_RECORDS);
@@ -211,7 +220,10 @@ impl Fetcher {
         self.on_page(cx, page)
     }
 
-    fn on_page(&mut self, cx: &mut Cx<'_>, page: RangePage) -> Option<Page> {
+    fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<Page> {
+        // The own scan has not seen other buckets, so their keys would wrongly count as absent.
+        page.rows
+            .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
         let bytes = page.bytes();
         let PageAnnex::Transfer { gc_epochs, share } = page.annex? else {
             return None;

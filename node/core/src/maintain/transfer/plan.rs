@@ -6,7 +6,7 @@
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::gap::Gap;
+use crate::storage::{BucketId, gap::Gap};
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
 const PARTS_MIN: u32 = 16;
@@ -44,6 +44,8 @@ pub(crate) struct Transfer {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) source: NodeId,
+    /// The only bucket to pull; `None` for all.
+    pub(crate) bucket: Option<BucketId>,
 }
 
 impl Transfer {
@@ -102,6 +104,7 @@ pub(crate) fn ring_change(
             first,
             last,
             source,
+            bucket: None,
         }));
     }
     transfers
@@ -161,6 +164,7 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
                     first,
                     last,
                     source,
+                    bucket: None,
                 });
                 joined = 1;
             }
@@ -191,6 +195,7 @@ pub(crate) fn refill(
             first: whole.first.max(gap.first),
             last: whole.last.min(gap.last),
             source: whole.source,
+            bucket: gap.bucket,
         }));
     }
     transfers

@@ -98,14 +98,7 @@ impl PullOp {
         });
         // The first pages of all transfers together are two full ones, because the link may be narrow.
         let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(pulls_max(cx));
-        let mut fetcher = Fetcher::new(
-            cx,
-            handle,
-            range.source,
-            remaining.clone(),
-            unwanted,
-            page_bytes,
-        );
+        let mut fetcher = Fetcher::new(cx, handle, range, remaining.clone(), unwanted, page_bytes);
         fetcher.fetch(cx);
         Self {
             handle,

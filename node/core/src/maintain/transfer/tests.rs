@@ -278,6 +278,7 @@ fn a_source_leaves_out_the_placements_that_are_not_wanted() {
         let kind = RangeKind::Transfer {
             held: [].into(),
             unwanted: vec![Placement::new(replicas)],
+            only: None,
             bytes_max: usize::MAX,
         };
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));

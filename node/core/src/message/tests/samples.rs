@@ -120,6 +120,7 @@ fn range_reads() -> Vec<Message> {
         RangeKind::Transfer {
             held: [1, u64::MAX].into(),
             unwanted: vec![Placement::new(2)],
+            only: None,
             bytes_max: 100,
         },
         RangeKind::Quarantine,

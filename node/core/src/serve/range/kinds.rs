@@ -128,11 +128,16 @@ impl ScanRules {
                 bucket: Some(log.interest.bucket),
                 ..one_scan(ReadPool::Feeds, rows, PAGE_BYTES)
             },
-            RangeKind::Transfer { bytes_max, .. } => one_scan(
-                ReadPool::Transfers,
-                request.limit.clamp(1, TRANSFER_PAGE_RECORDS),
-                cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
-            ),
+            RangeKind::Transfer {
+                bytes_max, only, ..
+            } => Self {
+                bucket: *only,
+                ..one_scan(
+                    ReadPool::Transfers,
+                    request.limit.clamp(1, TRANSFER_PAGE_RECORDS),
+                    cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
+                )
+            },
             RangeKind::Inspection => inspection,
             RangeKind::Quarantine => Self {
                 table: Table::Meta,
@@ -158,11 +163,14 @@ pub(super) fn check_complete(
     sources: PageSources<'_>,
     request: &ReadRange,
 ) -> Result<(), PageRefusal> {
+    let bucket = ScanRules::for_request(cx, request).bucket;
     let refusal = match &request.kind {
         // These callers want whatever the disk has.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
         _ if !cx.replica.counts_for_reads() => Some(PageRefusal::Incomplete),
-        RangeKind::Keys { .. } | RangeKind::Items { .. } if has_gap(cx, &request.keys.tokens()) => {
+        RangeKind::Keys { .. } | RangeKind::Items { .. }
+            if has_gap(cx, bucket, &request.keys.tokens()) =>
+        {
             Some(PageRefusal::Gap)
         }
         RangeKind::Keys { .. } => None,
@@ -179,16 +187,19 @@ pub(super) fn check_complete(
                 .is_some_and(|after| sources.logs.is_complete_after(log.interest.bucket, after));
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
-            (needs_records && has_gap(cx, &tokens)).then_some(PageRefusal::Gap)
+            (needs_records && has_gap(cx, bucket, &tokens)).then_some(PageRefusal::Gap)
         }
     };
     refusal.map_or(Ok(()), Err)
 }
 
-/// True if the store has lost a block with some of these tokens.
-pub(super) fn has_gap(cx: &Cx<'_>, tokens: &RangeInclusive<u64>) -> bool {
+/// True if the store has lost a block with some of these tokens, in this bucket or else in any.
+pub(super) fn has_gap(cx: &Cx<'_>, bucket: Option<BucketId>, tokens: &RangeInclusive<u64>) -> bool {
     let mut gaps = cx.cluster.gaps.iter();
-    gaps.any(|gap| gap.overlaps(*tokens.start(), *tokens.end()))
+    gaps.any(|gap| {
+        gap.overlaps(*tokens.start(), *tokens.end())
+            && bucket.is_none_or(|bucket| gap.affects(bucket))
+    })
 }
 
 fn uses_consensus(cx: &Cx<'_>, key: &RecordKey) -> bool {

@@ -172,7 +172,7 @@ impl PageRead {
                 if let Some(stop) = &self.page.stop {
                     covered.end_before(successor(stop));
                 }
-                if kinds::has_gap(cx, &covered.tokens()) {
+                if kinds::has_gap(cx, None, &covered.tokens()) {
                     *unlisted = Some(covered);
                 }
             }

@@ -30,6 +30,7 @@ fn transfer() -> ReadRange {
     whole(RangeKind::Transfer {
         held: [].into(),
         unwanted: Vec::new(),
+        only: None,
         bytes_max: usize::MAX,
     })
 }

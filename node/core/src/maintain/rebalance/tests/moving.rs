@@ -143,6 +143,7 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
         let kind = RangeKind::Transfer {
             held: [held].into(),
             unwanted: Vec::new(),
+            only: None,
             bytes_max: usize::MAX,
         };
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));

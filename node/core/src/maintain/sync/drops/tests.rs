@@ -10,6 +10,7 @@ use crate::{
     node::fixture::{Fixture, node},
     storage::{
         BucketId, Table,
+        gap::Gap,
         scan::{StoreRange, bucket_of},
     },
 };
@@ -158,4 +159,19 @@ fn a_listing_and_an_index_build_read_only_their_bucket() {
     });
     fixture.pass(10_000);
     assert_eq!(fixture.scanned, [(bucket, 2 * SMALL)].into());
+}
+
+#[test]
+fn the_refill_of_a_small_bucket_pulls_no_other() {
+    let (mut fixture, small) = with_two_buckets();
+    let bucket = Some(small);
+    fixture.node.handle_gaps(vec![Gap {
+        bucket,
+        ..Gap::new(0, u64::MAX)
+    }]);
+    fixture.pass(2_000);
+    let request = fixture.range_reads().remove(0).request;
+    fixture.scanned.clear();
+    fixture.read_range(2, &request);
+    assert!(fixture.scanned.keys().eq([&small]));
 }
