@@ -27,6 +27,7 @@ pub use quorate_wire::{
     HintStatus, HintsReport, IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus,
     PlanMove, PlanNode, RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, SiteLag,
     StagedChange, Subject, TermKind, TransferRow, UnderReplicated,
+    bulk_load::{BulkLoad, BulkLoads, KeptContents},
 };
 use quorate_wire::{
     AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorBody, ErrorCode,
@@ -84,6 +85,8 @@ macro_rules! ask {
         Ok($result)
     }};
 }
+
+mod bulk_load;
 
 /// Sends a maintenance request, and returns its report.
 macro_rules! maintain {

@@ -215,6 +215,13 @@ impl Writing {
         }
     }
 
+    /// Forgets the key if a node has refused the session's own context: the bucket has other contents now.
+    pub(crate) fn forget_if_sent(&self, refused: Option<&Context>) {
+        if refused == self.context.as_ref() {
+            self.session.forget_record(&self.key);
+        }
+    }
+
     /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
     /// the key also has values of other writers.
     pub(crate) fn wrote(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {

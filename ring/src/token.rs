@@ -29,13 +29,14 @@ impl Token {
         self.0
     }
 
-    /// The token of a key.
+    /// The token of a key. All contents of a bucket, named `BUCKET@ID`, have the tokens of the bucket.
     ///
     /// # Panics
     ///
     /// If the bucket's name is longer than 65,535 bytes. Requests are checked for that earlier.
     #[must_use]
     pub fn of(seed: u32, bucket: &str, key: &[u8]) -> Self {
+        let bucket = bucket.split_once('@').map_or(bucket, |(name, _)| name);
         let length = u16::try_from(bucket.len()).expect("bucket names are short");
         let length = length.to_le_bytes();
         let mut bytes = Cursor::new(&length[..])

@@ -19,6 +19,7 @@ mod readme;
 mod redis;
 mod refusals;
 mod stolen;
+mod swap;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 

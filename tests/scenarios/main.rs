@@ -15,6 +15,7 @@
 //! | who answers when some do not | `availability` |
 //! | both sides of a cut | `network_partitions` |
 //! | grants and revocations | `access` |
+//! | bulk loads | `swaps` |
 //! | several sites | `sites` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
@@ -71,6 +72,7 @@ mod sites;
 mod slow_reads;
 mod storage;
 mod strong;
+mod swaps;
 mod tokens;
 
 const KEY: u32 = 0;

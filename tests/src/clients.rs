@@ -13,6 +13,7 @@ pub mod overlap;
 pub mod queries;
 pub mod redis;
 pub mod strong;
+pub(crate) mod swaps;
 pub mod terms;
 pub(crate) mod tokens;
 pub mod workload;

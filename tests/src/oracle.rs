@@ -53,6 +53,7 @@ pub mod sites;
 pub mod sizes;
 pub mod stamps;
 pub mod strong_availability;
+pub(crate) mod swaps;
 pub(crate) mod tokens;
 pub mod votes;
 

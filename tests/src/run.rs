@@ -91,6 +91,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_drain();
     world.plan_define();
     world.take_some_token();
+    world.swap_some();
     world.plan_strong();
     world.plan_loss();
     world.plan_border();
@@ -137,6 +138,7 @@ impl World {
         }
         self.discard_dead_disks();
         self.forget_dead_spares();
+        self.abandon_last_load()?;
         self.take_last_tokens();
         let mut rounds = 0;
         loop {
@@ -482,6 +484,7 @@ impl World {
         for (name, count) in [
             ("deaths", self.deaths),
             ("definitions", self.bucket_changes.history.changes()),
+            ("swaps", self.swaps.oracle.count),
             ("tokens", self.tokens.oracle.count()),
             ("lost", net.lost),
             ("cut", net.cut),

@@ -45,6 +45,7 @@ use crate::{
         queries::Queries,
         redis::RedisQueues,
         strong::StrongClients,
+        swaps::SwapClients,
         tokens::TokenClients,
         workload::{Attempt, Call, Heard, Workload},
     },
@@ -177,6 +178,7 @@ pub struct World {
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
     pub(crate) tokens: TokenClients,
+    pub(crate) swaps: SwapClients,
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
     /// Clients of counters and sets.
@@ -280,6 +282,7 @@ impl World {
             drains: Drains::new(&options),
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
+            swaps: SwapClients::new(&options),
             tokens: TokenClients::new(&options),
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
@@ -364,6 +367,7 @@ impl World {
             Event::Overlap => self.probe_overlap(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
+            Event::Swap => self.swap_some(),
             Event::Token => self.take_some_token(),
             Event::Strong(client) => self.strong_operation(client),
             Event::Command(node, key, waiter) => self.command(node, key, waiter),

@@ -377,6 +377,9 @@ impl<Kind> Write<Kind> {
             // Remember the causal context under this operation id: if the caller repeats the failed
             // write, it must send the same context.
             writing.context_for(error.op_id());
+            if error.code() == crate::ErrorCode::BadContext {
+                writing.forget_if_sent(sent.as_ref());
+            }
         }
         let (reply, op_id) = result?;
         if let Some(writing) = writing.filter(|_| reply.version.is_none()) {

@@ -3,7 +3,12 @@
 use quorate_ring::{Placement, PlacementRule};
 use serde::{Deserialize, Serialize};
 
-use crate::query::is_zero;
+use crate::{
+    bulk_load::{
+        BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
+    },
+    query::is_zero,
+};
 
 use super::words::words;
 
@@ -84,6 +89,8 @@ pub enum BucketChange {
     CreateIndex(IndexInfo),
     /// Drops the index of this name.
     DropIndex(String),
+    /// Takes a step of a bulk load, or changes the kept contents.
+    Load(LoadChange),
 }
 
 impl BucketChange {
@@ -103,6 +110,11 @@ impl BucketChange {
             Self::Drop => "drop",
             Self::CreateIndex(_) => "index create",
             Self::DropIndex(_) => "index drop",
+            Self::Load(LoadChange::Begin { .. } | LoadChange::Renew(_)) => "load",
+            Self::Load(LoadChange::Swap(_)) => "swap",
+            Self::Load(LoadChange::Cancel(_)) => "cancel-load",
+            Self::Load(LoadChange::Rollback(_)) => "rollback",
+            Self::Load(LoadChange::Free(_)) => "free",
         }
     }
 }
@@ -200,7 +212,7 @@ pub struct BucketInfo {
     /// For how many milliseconds the feed keeps its log; zero if the bucket has no feed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub feed_ms: u64,
-    /// How often the feed was turned on after the bucket's creation. Each time voids all cursors.
+    /// How often the feed was turned on, or the contents were replaced. Each time voids all cursors.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub feed_starts: u32,
     /// Default time to live in milliseconds; zero means forever.
@@ -215,17 +227,45 @@ pub struct BucketInfo {
     /// wherever earlier versions may be lost: at a restore, after a drop, and when a node loses its data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
+    /// The open bulk load and the kept contents, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loads: Option<Box<BulkLoads>>,
     /// The bound of the cluster's versions; set only in the answer to `Show`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub version_bound: Option<VersionBound>,
     /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and
-    /// created again gets another id.
+    /// created again, or swapped, gets another id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
 }
 
 impl BucketInfo {
+    /// Returns the bulk load in progress.
+    #[must_use]
+    pub fn open_load(&self) -> Option<&BulkLoad> {
+        self.loads.as_ref()?.open.as_ref()
+    }
+
+    /// Returns the contents that the bucket has served before, the latest first.
+    #[must_use]
+    pub fn kept(&self) -> &[KeptContents] {
+        self.loads.as_ref().map_or(&[], |loads| &loads.kept)
+    }
+
+    /// Returns the answer to `Show` with the name of its contents, under which they can be read after a swap.
+    #[must_use]
+    pub fn pinned(&self) -> Self {
+        let id = self
+            .id
+            .filter(|_| split_contents_name(&self.name).is_none());
+        let name = id.map_or_else(|| self.name.clone(), |id| contents_name(&self.name, id));
+        Self {
+            name,
+            ..self.clone()
+        }
+    }
+
     /// Returns the id by which a ring finds the owners of the bucket's keys.
     #[must_use]
     pub fn placement(&self) -> Placement {

@@ -6,6 +6,7 @@
 
 pub mod access;
 pub mod bucket;
+pub mod bulk_load;
 pub mod codec;
 mod content_type;
 mod convergence;

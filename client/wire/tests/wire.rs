@@ -283,6 +283,7 @@ fn bucket() -> BucketInfo {
         siblings_warn: 25,
         version_floor: None,
         version_bound: None,
+        loads: None,
         siblings_max: 100,
     }
 }

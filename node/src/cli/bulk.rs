@@ -23,6 +23,7 @@ pub(crate) enum BulkCommand {
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
+        "import prices prices.jsonl --key id --swap",
         "import orders orders.jsonl --key customer --sort date",
         "import default dynamodb.json.gz --key /Item/id/S",
         "import default cities.csv --key id --number latitude",

@@ -723,6 +723,6 @@ impl KeysArgs {
             }
         }
         out.flush()?;
-        still_exists(client, &bucket).await
+        still_exists(client, &bucket.pinned()).await
     }
 }

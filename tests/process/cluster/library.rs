@@ -2,7 +2,7 @@
 
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
-use quorate_client::Client;
+use quorate_client::{Batch, Client, ErrorCode};
 use quorate_harness::{Dev, wait_until, words};
 use tokio::task::JoinSet;
 
@@ -67,5 +67,46 @@ async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one()
         };
         let next = tokio::time::timeout(Duration::from_mins(1), Box::pin(next)).await;
         next.expect("no lock was left behind").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_keys_of_a_batch_share_messages_and_syncs_and_keep_their_outcomes() {
+    const KEYS: usize = 1_000;
+    let dev = Dev::start();
+    let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(1));
+    let bucket = builder.connect().await.unwrap().bucket("default");
+    let count = |name: &str| -> usize {
+        let metrics = crate::http::metrics(&dev, 1);
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap().trim().parse().unwrap()
+    };
+    let costs = || {
+        [
+            "quorate_peer_messages_sent_total",
+            "quorate_storage_fsync_duration_seconds_count",
+        ]
+        .map(count)
+    };
+    let keys = || (0..KEYS).map(|key| key.to_string());
+    bucket.put("7", "7").w(3).send().await.unwrap();
+    let before = costs();
+    let puts: Batch<_> = keys()
+        .map(|key| bucket.put(&key, key.clone()).if_absent())
+        .collect();
+    for (key, result) in puts.send().await.into_iter().enumerate() {
+        assert_eq!(
+            result.err().map(|error| error.code()),
+            (key == 7).then_some(ErrorCode::Conflict)
+        );
+    }
+    // One after the other, each key would cost this node two messages and a sync.
+    let after = costs();
+    assert!(
+        after[0] - before[0] < KEYS && after[1] - before[1] < KEYS / 2,
+        "{before:?} {after:?}"
+    );
+    for (key, got) in keys().zip(bucket.get_many(keys()).send().await) {
+        assert_eq!(got.unwrap().siblings[0].value, key);
     }
 }

@@ -89,6 +89,8 @@ pub enum Call {
     Define(u32),
     /// A request to a bucket whose history breaks, with its number.
     Token(usize),
+    /// A request about bulk loads, with the epoch of its node and the newest one when it was sent.
+    Swap(u64, u64),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
     /// A request that a node sends for its queued Redis commands. The fields are the index of the strong key,
@@ -711,6 +713,7 @@ impl Workload {
             Call::Operate
             | Call::Define(_)
             | Call::Token(_)
+            | Call::Swap(..)
             | Call::Reuse(_)
             | Call::List(_)
             | Call::Query(_)

@@ -389,6 +389,7 @@ impl World {
 
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
+        self.swaps.oracle.has_lost_data = true;
         self.message_oracle.lost(node, self.now);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {

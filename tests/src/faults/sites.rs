@@ -63,6 +63,7 @@ impl World {
             Call::Operate
             | Call::Define(_)
             | Call::Token(_)
+            | Call::Swap(..)
             | Call::Strong(..)
             | Call::Queue(..) => return,
             Call::Write(index) | Call::Reuse(index) => index.at(),

@@ -107,7 +107,10 @@ impl Buckets {
         let fits = |wish: &RequestedChange| match wish.change {
             BucketChange::Create(_) => old.is_none(),
             BucketChange::Set(_) => old.is_some(),
-            BucketChange::Drop | BucketChange::CreateIndex(_) | BucketChange::DropIndex(_) => false,
+            BucketChange::Drop
+            | BucketChange::CreateIndex(_)
+            | BucketChange::DropIndex(_)
+            | BucketChange::Load(_) => false,
         };
         if wish.is_none_or(|wish| wish.name != *name || !fits(wish)) {
             return fail(format!(

@@ -415,6 +415,7 @@ impl World {
             | Call::Feed(_)
             | Call::Define(_)
             | Call::Token(_)
+            | Call::Swap(..)
             | Call::Strong(..)
             | Call::Queue(..) => None,
         }

@@ -265,6 +265,8 @@ impl World {
                 self.layout.follow(config);
                 self.site_oracle.adopted(config);
                 self.tokens.oracle.adopted(config);
+                let ruling = self.swaps.oracle.adopted(config, self.now);
+                self.rule(ruling);
                 self.strong.adopted(config, self.now);
                 // Only ring changes alter the buckets of a run with placements.
                 if !self.options.sites.is_on() {
@@ -334,6 +336,9 @@ impl World {
                 self.check_definition(*mark, response)?;
                 Ok(None)
             }
+            (&Call::Swap(known, newest), _) => self
+                .check_swap(known, newest, &attempt.request, response)
+                .map(|()| None),
             (Call::Token(number), _) => self
                 .check_token(*number, &attempt.request, response)
                 .map(|()| None),

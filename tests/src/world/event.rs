@@ -83,6 +83,8 @@ pub enum Event {
     Define,
     /// A client uses a bucket whose history breaks.
     Token,
+    /// A client loads, reads or writes the bucket that is swapped.
+    Swap,
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.

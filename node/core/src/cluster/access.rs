@@ -9,7 +9,8 @@
 use quorate_ring::ClusterConfig;
 use quorate_wire::{
     AccessChange, AccessRules, BucketRequest, CredentialId, ErrorBody, ErrorCode, Grant,
-    MaintenanceRequest, Request, Response, RingRequest, Subject, decode_body,
+    MaintenanceRequest, Request, Response, RingRequest, Subject, bulk_load::split_contents_name,
+    decode_body,
 };
 
 use super::buckets::{BUCKET_NAME_BYTES_MAX, BadCatalogue};
@@ -66,6 +67,18 @@ impl<'a> Right<'a> {
     #[must_use]
     pub const fn write(bucket: &'a str) -> Self {
         Self::new(Role::Write, Resource::Bucket(bucket))
+    }
+
+    /// Whoever reads a bucket may read all its contents. Only an administrator loads new ones.
+    fn resolve_contents(self) -> Self {
+        let Resource::Bucket(name) = self.resource else {
+            return self;
+        };
+        match split_contents_name(name) {
+            Some((bucket, _)) if self.role == Role::Read => Self::read(bucket),
+            Some(_) => Self::ADMIN,
+            None => self,
+        }
     }
 
     /// Returns the right that a request needs.
@@ -152,6 +165,7 @@ impl AccessTable {
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: Right<'_>) -> bool {
+        let right = right.resolve_contents();
         right.role <= principal.role
             && !self.is_revoked(principal)
             && (!principal.scoped || self.is_granted(&principal.name, right))
@@ -177,6 +191,7 @@ impl AccessTable {
         if self.allows(principal, right) {
             return Ok(());
         }
+        let right = right.resolve_contents();
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {

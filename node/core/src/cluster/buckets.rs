@@ -30,6 +30,11 @@ use quorate_wire::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
+pub use self::settings::{check_name, check_quorum};
+use self::{
+    loads::Hidden,
+    settings::{apply_options, check_index, check_options, check_settings},
+};
 use super::floors::{FLOOR_MAX, VersionHistory};
 use crate::{
     message::BucketId,
@@ -117,6 +122,8 @@ struct CatalogueEntry {
         deserialize_with = "shared"
     )]
     info: Arc<BucketInfo>,
+    #[serde(rename = "h", default, skip_serializing_if = "Hidden::is_unused")]
+    hidden: Hidden,
 }
 
 impl CatalogueEntry {
@@ -124,6 +131,7 @@ impl CatalogueEntry {
         Self {
             id,
             floor_gc_epoch: 0,
+            hidden: Hidden::default(),
             info: Arc::new(info),
         }
     }
@@ -167,7 +175,7 @@ pub struct Catalogue {
     /// Tells this cluster from all others. The first change of a bucket chooses it.
     incarnation: Option<u64>,
     history: VersionHistory,
-    /// The buckets by id. Derived from `entries`.
+    /// The buckets and their hidden contents by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// Summaries of `entries`, so that timers need not visit all buckets.
     placements: BTreeSet<Placement>,
@@ -203,6 +211,7 @@ fn default_info(name: &str) -> BucketInfo {
         siblings_max: 100,
         version_floor: None,
         version_bound: None,
+        loads: None,
     }
 }
 
@@ -329,18 +338,33 @@ impl Catalogue {
         self.by_id.clear();
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
+            self.by_id.extend(entry.hidden_contents());
         }
         self.placements = self.by_id.values().map(|info| info.placement()).collect();
         self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes);
     }
 
-    /// Returns the bucket of that name.
+    /// Returns the bucket of that name, or the contents that `NAME@ID` names.
     ///
     /// # Errors
     ///
     /// `unknown_bucket`, with the command that creates one.
     pub fn find(&self, name: &str) -> Result<Bucket, ErrorBody> {
-        let entry = self.entries.get(name).ok_or_else(|| {
+        self.find_contents(name)
+            .unwrap_or_else(|| self.find_served(name))
+    }
+
+    /// Returns the bucket of that name, which must not be the name of contents.
+    pub(crate) fn find_served(&self, name: &str) -> Result<Bucket, ErrorBody> {
+        let entry = self.entry(name)?;
+        Ok(Bucket {
+            id: BucketId(entry.id),
+            info: entry.info.clone(),
+        })
+    }
+
+    fn entry(&self, name: &str) -> Result<&CatalogueEntry, ErrorBody> {
+        self.entries.get(name).ok_or_else(|| {
             ErrorBody::new(
                 ErrorCode::UnknownBucket,
                 format!(
@@ -348,10 +372,6 @@ impl Catalogue {
                     truncate_name(name)
                 ),
             )
-        })?;
-        Ok(Bucket {
-            id: BucketId(entry.id),
-            info: entry.info.clone(),
         })
     }
 
@@ -376,7 +396,7 @@ impl Catalogue {
     fn was_ever_created(&self, id: u64) -> bool {
         let maker = (id & !BucketId::SORTED) >> COUNT_BITS;
         let last = self.made.get(&maker).copied().unwrap_or(0);
-        id & ((1 << COUNT_BITS) - 1) <= last
+        id == DEFAULT_ID || id & ((1 << COUNT_BITS) - 1) <= last
     }
 
     /// Returns a bucket's placement (its replication factor). None if the bucket is unknown or was dropped.
@@ -466,10 +486,7 @@ impl Catalogue {
                 format!("bucket {name:?} exists; change it with `quorate bucket set`"),
             ));
         }
-        if self.entries.len() >= BUCKETS_MAX {
-            let message = format!("a cluster has at most {BUCKETS_MAX} buckets");
-            return Err(ErrorBody::overloaded(Limit::Buckets, message));
-        }
+        self.check_room()?;
         let mut info = default_info(name);
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         set_replica_count(&mut info, n);
@@ -492,6 +509,15 @@ impl Catalogue {
         self.entries.insert(name.to_owned(), entry);
         self.rebuild_lookups();
         Ok(info)
+    }
+
+    /// Fails if there is no room for another bucket. Hidden contents count as buckets.
+    fn check_room(&self) -> Result<(), ErrorBody> {
+        if self.by_id.len() >= BUCKETS_MAX {
+            let message = format!("a cluster has at most {BUCKETS_MAX} buckets");
+            return Err(ErrorBody::overloaded(Limit::Buckets, message));
+        }
+        Ok(())
     }
 
     /// Returns the placement of a new bucket. `None` if it has only an n.
@@ -545,7 +571,7 @@ impl Catalogue {
         name: &str,
         index: &IndexInfo,
     ) -> Result<BucketInfo, ErrorBody> {
-        let bucket = self.find(name)?;
+        let bucket = self.find_served(name)?;
         check_index(&bucket.info, index)?;
         if let Ok(IndexInfo { name: taken, .. }) = bucket.index(&index.name) {
             let message = format!("bucket {name:?} has an index {taken:?} already");
@@ -557,6 +583,7 @@ impl Catalogue {
             id,
             ..index.clone()
         });
+        self.align_hidden(author, &info);
         Ok(self.replace_bucket(info))
     }
 
@@ -566,10 +593,11 @@ impl Catalogue {
     ///
     /// If the bucket or the index does not exist.
     pub fn drop_index(&mut self, name: &str, index: &str) -> Result<BucketInfo, ErrorBody> {
-        let bucket = self.find(name)?;
+        let bucket = self.find_served(name)?;
         let id = bucket.index(index)?.id;
         let mut info = Arc::unwrap_or_clone(bucket.info);
         info.indexes.retain(|index| index.id != id);
+        self.drop_hidden_index(name, index);
         Ok(self.replace_bucket(info))
     }
 
@@ -607,7 +635,7 @@ impl Catalogue {
         options: &BucketOptions,
         replicas_limit: u8,
     ) -> Result<BucketInfo, ErrorBody> {
-        let mut info = Arc::unwrap_or_clone(self.find(name)?.info);
+        let mut info = Arc::unwrap_or_clone(self.find_served(name)?.info);
         let is_elsewhere = |placement: &String| {
             info.named_placement()
                 .is_none_or(|rule| rule.name != *placement)
@@ -646,7 +674,7 @@ impl Catalogue {
     ///
     /// If the bucket does not exist, or is the default bucket.
     pub fn drop_bucket(&mut self, name: &str) -> Result<BucketInfo, ErrorBody> {
-        let info = Arc::unwrap_or_clone(self.find(name)?.info);
+        let info = Arc::unwrap_or_clone(self.find_served(name)?.info);
         if name == DEFAULT_BUCKET {
             return Err(invalid("the bucket \"default\" always exists"));
         }
@@ -714,117 +742,8 @@ fn truncate_name(name: &str) -> String {
     name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
 }
 
-/// Checks the name of a bucket. The error says which names are valid.
-pub fn check_name(name: &str) -> Result<(), ErrorBody> {
-    check_name_of("a bucket", name)
-}
-
-fn check_name_of(what: &str, name: &str) -> Result<(), ErrorBody> {
-    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
-        return Err(invalid(format!(
-            "{what}'s name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
-        )));
-    }
-    if matches!(name, "." | ".." | "_batch") {
-        return Err(invalid(format!(
-            "{what} cannot have the name {name:?}, which means something else in a URL"
-        )));
-    }
-    Ok(())
-}
-
-/// Checks an index that a bucket is to get.
-fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> {
-    check_name_of("an index", &index.name)?;
-    let pointer = &index.pointer;
-    let mut escapes = pointer.split('~').skip(1);
-    let is_pointer = (pointer.is_empty() || pointer.starts_with('/'))
-        && escapes.all(|rest| rest.starts_with(['0', '1']));
-    if !is_pointer || pointer.len() > POINTER_BYTES_MAX {
-        return Err(invalid(format!(
-            "{:?} is no JSON pointer of at most {POINTER_BYTES_MAX} bytes, such as /address/city. In a \
-             field's name, write ~0 for ~ and ~1 for /",
-            truncate_name(pointer)
-        )));
-    }
-    mode::of(bucket).takes_indexes.map_err(invalid)?;
-    if bucket.indexes.len() >= INDEXES_MAX {
-        return Err(invalid(format!(
-            "a bucket has at most {INDEXES_MAX} indexes"
-        )));
-    }
-    Ok(())
-}
-
-/// Refuses options that do not fit the bucket's mode: a strong bucket has no quorums or siblings to
-/// configure.
-fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
-    if options.version_floor > Some(FLOOR_MAX) {
-        return Err(invalid(format!("version_floor is at most {FLOOR_MAX}")));
-    }
-    let quorums = [options.r, options.w, options.pr, options.pw];
-    let siblings = options.siblings_warn.or(options.siblings_max);
-    let set = quorums.iter().any(Option::is_some) || options.sloppy.is_some() || siblings.is_some();
-    if set && !mode::of(info).has_tunable_quorums() {
-        return Err(invalid(
-            "a strong bucket has no quorum or sibling options: a majority of the replicas decides",
-        ));
-    }
-    Ok(())
-}
-
-fn apply_options(info: &mut BucketInfo, options: &BucketOptions) {
-    info.r = options.r.unwrap_or(info.r);
-    info.w = options.w.unwrap_or(info.w);
-    info.pr = options.pr.unwrap_or(info.pr);
-    info.pw = options.pw.unwrap_or(info.pw);
-    info.feed_ms = options.feed_ms.unwrap_or(info.feed_ms);
-    info.sloppy = options.sloppy.unwrap_or(info.sloppy);
-    info.ttl_ms = options.ttl_ms.unwrap_or(info.ttl_ms);
-    info.value_bytes_max = options.value_bytes_max.unwrap_or(info.value_bytes_max);
-    info.siblings_warn = options.siblings_warn.unwrap_or(info.siblings_warn);
-    info.siblings_max = options.siblings_max.unwrap_or(info.siblings_max);
-}
-
-fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
-    let n = info.n;
-    if n == 0 || (replicas_limit < n && info.placed.is_none()) {
-        return Err(invalid(format!(
-            "n is 1 to {replicas_limit} in this cluster, not {n}"
-        )));
-    }
-    check_quorum("r", info.r, 1, n)?;
-    check_quorum("w", info.w, 1, n)?;
-    check_quorum("pr", info.pr, 0, n)?;
-    check_quorum("pw", info.pw, 0, n)?;
-    if info.value_bytes_max == 0 || info.value_bytes_max > VALUE_BYTES_MAX {
-        return Err(invalid(format!(
-            "value_bytes_max is 1 to {VALUE_BYTES_MAX}, not {}",
-            info.value_bytes_max
-        )));
-    }
-    if info.siblings_max == 0 || info.siblings_max > SIBLINGS_MAX {
-        return Err(invalid(format!(
-            "siblings_max is 1 to {SIBLINGS_MAX}, not {}",
-            info.siblings_max
-        )));
-    }
-    Ok(())
-}
-
-/// Checks that a quorum is within its range.
-///
-/// # Errors
-///
-/// `invalid_argument`, with the valid range.
-pub fn check_quorum(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBody> {
-    if value < min || n < value {
-        return Err(invalid(format!("{name} is {min} to {n} here, not {value}")));
-    }
-    Ok(())
-}
-
 mod history;
+mod loads;
+mod settings;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -8,6 +8,7 @@ mod cleanup;
 pub(crate) mod configuration;
 pub(crate) mod define;
 mod floors;
+mod leases;
 mod moving;
 mod paxos;
 mod progress;

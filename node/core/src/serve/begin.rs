@@ -6,7 +6,10 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response, RingReply, WriteRequest};
+use quorate_wire::{
+    ErrorBody, ErrorCode, KeysRequest, Limit, QueryRequest, Request, Response, RingReply,
+    WriteRequest,
+};
 
 use crate::{
     message::{BucketId, ForwardRequest, Principal, RpcId},
@@ -137,16 +140,36 @@ pub(crate) fn begin(
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
-            operations.register(handle, ListingOp::start(cx, handle, origin, request)?);
+            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                ListingOp::start(
+                    cx,
+                    handle,
+                    origin,
+                    KeysRequest {
+                        bucket,
+                        ..request.clone()
+                    },
+                )
+            })?;
+            operations.register(handle, op);
             Ok(())
         }
         Request::Query(request) => {
             let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            operations.register(
-                handle,
-                QueryOp::start(cx, handle, origin, &request, deadline)?,
-            );
+            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                QueryOp::start(
+                    cx,
+                    handle,
+                    origin,
+                    &QueryRequest {
+                        bucket,
+                        ..request.clone()
+                    },
+                    deadline,
+                )
+            })?;
+            operations.register(handle, op);
             Ok(())
         }
         Request::Wait(request) => {
@@ -181,6 +204,30 @@ pub(crate) fn begin(
             Err(invalid("the ring and the buckets are changed elsewhere"))
         }
     }
+}
+
+/// Starts a page in the bucket `name`, or else in those of its hidden contents that accept the cursor. So a
+/// listing or a query ends in the contents in which it began, whatever is swapped meanwhile.
+fn in_contents_of_cursor<T>(
+    cx: &mut Cx<'_>,
+    name: &str,
+    cursor: &Bytes,
+    start: impl Fn(&mut Cx<'_>, String) -> Result<T, ErrorBody>,
+) -> Result<T, ErrorBody> {
+    let catalogue = &cx.cluster.catalogue;
+    let mut started = start(cx, name.to_owned());
+    for hidden in catalogue
+        .hidden_ids(name)
+        .filter_map(|id| catalogue.name(id))
+    {
+        if cursor.is_empty()
+            || !matches!(&started, Err(error) if error.code == ErrorCode::InvalidArgument)
+        {
+            break;
+        }
+        started = start(cx, hidden.to_owned());
+    }
+    started
 }
 
 /// Returns the ring by which clients route their requests.
@@ -239,10 +286,14 @@ pub(crate) fn begin_forwarded(
 /// Refuses a forwarded write for the bucket `meant`, whose name stands for another bucket here. A late write
 /// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
 fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
-    if !cx.cluster.catalogue.is_dropped(meant) {
+    if cx.cluster.catalogue.info(meant).is_some() {
+        // One of the two nodes has not heard of a swap yet.
+        cx.send_config(from);
+    } else if !cx.cluster.catalogue.is_dropped(meant) {
         return cx.refuse_stale_epoch(from, rpc);
     }
-    let message = "the bucket was dropped and created again; nothing was applied. Try again";
+    let message =
+        "the bucket was dropped and created again, or swapped; nothing was applied. Try again";
     let error = ErrorBody::new(ErrorCode::Unavailable, message);
     cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
 }

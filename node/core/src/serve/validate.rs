@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Update, WriteRequest,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteRequest,
     name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -29,7 +29,7 @@ use crate::{
     },
     runtime::context::Cx,
     serve::put::timing::Timing,
-    storage::RecordKey,
+    storage::{BucketId, RecordKey},
 };
 
 /// How a write has reached this node.
@@ -107,6 +107,15 @@ pub(crate) fn validate(
         _ => {}
     }
     let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
+    if cx
+        .cluster
+        .catalogue
+        .check_writable(&request.bucket, &bucket)?
+        && bucket.info.site_count() > 1
+    {
+        // Every site serves the loaded contents from the swap on.
+        request.sites = Some(Sites::All);
+    }
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -137,7 +146,8 @@ pub(crate) fn validate(
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
     let context = match &request.context {
-        Some(sealed) => decode_context(cx, &record_key, sealed)?,
+        Some(sealed) => decode_context(cx, &record_key, sealed)
+            .map_err(|error| swapped_error(cx, request, &record_key, sealed).unwrap_or(error))?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid(
                 "a write on the condition that the key is unchanged needs a context",
@@ -165,6 +175,37 @@ pub(crate) fn validate(
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
     }
+}
+
+/// Returns the error for a context from other contents of the bucket. A condition on it has simply failed.
+fn swapped_error(
+    cx: &Cx<'_>,
+    request: &WriteRequest,
+    key: &RecordKey,
+    sealed: &[u8],
+) -> Option<ErrorBody> {
+    let mut hidden = cx.cluster.catalogue.hidden_ids(&request.bucket);
+    hidden.find(|id| {
+        decode_context(cx, &RecordKey::new(key.token, *id, key.key.clone()), sealed).is_ok()
+    })?;
+    let code = if request.condition == Condition::IfMatch {
+        ErrorCode::Conflict
+    } else {
+        ErrorCode::BadContext
+    };
+    let message = format!(
+        "the bucket was swapped since key {key} was read; nothing was applied. Read it again"
+    );
+    Some(ErrorBody::new(code, message))
+}
+
+/// Fails if the contents that a read began in are being deleted, so that it would find only a part.
+pub(crate) fn check_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), ErrorBody> {
+    if cx.cluster.catalogue.is_dropped(bucket) {
+        let message = "the bucket was dropped or replaced during the read; try again";
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+    }
+    Ok(())
 }
 
 fn validate_eventual(

@@ -16,6 +16,7 @@ mod left_out;
 mod lines;
 mod snapshot;
 mod sniff;
+mod swap;
 mod worker;
 
 use std::{
@@ -41,6 +42,7 @@ use self::{
     left_out::LeftOut,
     lines::{LineFormat, LineReader, LineResult, unzipped},
     snapshot::SnapshotFile,
+    swap::SwapRun,
     worker::{ImportWorker, LineSource, QueuedLine},
 };
 use super::{
@@ -92,6 +94,10 @@ pub(crate) struct ImportArgs {
     /// The database to take from a snapshot of Redis; without this option, database 0.
     #[arg(long, conflicts_with_all = ["format", "key"])]
     db: Option<u16>,
+    /// Replace all contents of the bucket by the file's, once every line is loaded; with a bad line, nothing
+    /// changes. Reads go on meanwhile, and writes are refused. Not for strong buckets. See bucket rollback.
+    #[arg(long)]
+    swap: bool,
     /// Number of concurrent writes.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: u16,
@@ -105,6 +111,20 @@ struct ImportRun<'a> {
     retry_for: Option<Duration>,
     began: Instant,
     tally: Arc<BulkTally>,
+}
+
+/// What an import that has read all its input prints, and its exit code.
+struct ImportReport {
+    json: Value,
+    text: Vec<String>,
+    exit: u8,
+}
+
+impl ImportReport {
+    fn print(self, out: &mut Out) -> Result<u8, Failure> {
+        out.answer(self.json, || self.text)?;
+        Ok(self.exit)
+    }
 }
 
 /// Whether the first line has the fields of an export.
@@ -130,9 +150,31 @@ impl ImportArgs {
         retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let began = Instant::now();
+        if self.swap {
+            return Box::pin(
+                SwapRun {
+                    args: self,
+                    client,
+                    retry_for,
+                }
+                .run(out),
+            )
+            .await;
+        }
         let bucket = client.admin().bucket(&self.bucket).await;
         let bucket = bucket.map_err(|error| self.with_advice(error.into()))?;
+        self.import_into(bucket, client, retry_for)
+            .await?
+            .print(out)
+    }
+
+    async fn import_into(
+        &self,
+        bucket: BucketInfo,
+        client: &Client,
+        retry_for: Option<Duration>,
+    ) -> Result<ImportReport, Failure> {
+        let began = Instant::now();
         if self.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
@@ -149,10 +191,10 @@ impl ImportArgs {
             tally: Arc::default(),
         };
         if self.is_snapshot(input.fill_buf()?)? {
-            run.snapshot(input, file, out).await
+            run.snapshot(input, file).await
         } else {
             let size = file.and_then(|file| Some(file.metadata().ok()?.len()));
-            run.lines(input, size, out).await
+            run.lines(input, size).await
         }
     }
 
@@ -248,8 +290,7 @@ impl ImportRun<'_> {
         &self,
         mut input: Box<dyn BufRead + Send>,
         size: Option<u64>,
-        out: &mut Out,
-    ) -> Result<u8, Failure> {
+    ) -> Result<ImportReport, Failure> {
         let mut lines = LineReader {
             format: self.args.format(input.fill_buf()?)?,
             field: self.args.key.clone(),
@@ -266,15 +307,14 @@ impl ImportRun<'_> {
         let lines = lines.read(input, read.clone());
         let part = move || Some((read.load(Ordering::Relaxed), size?));
         self.write(lines, source, part).await?;
-        self.report_lines(out)
+        Ok(self.report_lines())
     }
 
     async fn snapshot(
         &self,
         input: Box<dyn BufRead + Send>,
         file: Option<File>,
-        out: &mut Out,
-    ) -> Result<u8, Failure> {
+    ) -> Result<ImportReport, Failure> {
         if self.bucket.mode == Mode::Counter {
             return Err(Failure::usage(
                 "a bucket of counters cannot take a snapshot of Redis; nothing was imported. In a \
@@ -291,7 +331,7 @@ impl ImportRun<'_> {
         let (lines, left_out) = file.clone().read(database, &self.bucket, start);
         self.write(lines, LineSource::Snapshot, move || file.progress())
             .await?;
-        self.report_snapshot(left_out.await?, out)
+        Ok(self.report_snapshot(left_out.await?))
     }
 
     /// Returns the word for what the import counts.
@@ -388,7 +428,7 @@ impl ImportRun<'_> {
         Ok(())
     }
 
-    fn report_snapshot(&self, mut left_out: LeftOut, out: &mut Out) -> Result<u8, Failure> {
+    fn report_snapshot(&self, mut left_out: LeftOut) -> ImportReport {
         let tally = &self.tally;
         let seconds = self.began.elapsed().as_secs_f64();
         left_out.add_expired(tally.expired_count());
@@ -407,26 +447,24 @@ impl ImportRun<'_> {
             "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
             "left_out": left_out.to_json(&self.bucket),
         });
-        out.answer(json, || {
-            let unit = self.unit(LineSource::Snapshot);
-            let mut text = vec![format!(
-                "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
-            )];
-            text.extend(failures.iter().map(|failure| format!("  {failure}")));
-            if (failures.len() as u64) < failed {
-                text.push(format!("  and {} more", failed - failures.len() as u64));
-            }
-            text.extend(left_out.to_text(&self.bucket));
-            text
-        })?;
+        let unit = self.unit(LineSource::Snapshot);
+        let mut text = vec![format!(
+            "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
+        )];
+        text.extend(failures.iter().map(|failure| format!("  {failure}")));
+        if (failures.len() as u64) < failed {
+            text.push(format!("  and {} more", failed - failures.len() as u64));
+        }
+        text.extend(left_out.to_text(&self.bucket));
         let incomplete = left_out
             .has_wanted_keys()
             .then_some(ErrorCode::InvalidArgument);
         let code = failures.first().map(|failure| failure.code).or(incomplete);
-        Ok(code.map_or(0, ErrorCode::exit_code))
+        let exit = code.map_or(0, ErrorCode::exit_code);
+        ImportReport { json, text, exit }
     }
 
-    fn report_lines(&self, out: &mut Out) -> Result<u8, Failure> {
+    fn report_lines(&self) -> ImportReport {
         let tally = &self.tally;
         let took = self.began.elapsed();
         let imported = tally.done_count();
@@ -449,31 +487,28 @@ impl ImportRun<'_> {
             "bucket": self.bucket.name, "imported": imported, "failed": failed, "replaced": replaced,
             "expired": expired, "seconds": (took.as_secs_f64() * 1e3).round() / 1e3, "errors": errors,
         });
-        out.answer(json, || {
-            let mut text = vec![format!(
-                "imported {imported} lines in {:.1} s, {failed} failed",
-                took.as_secs_f64()
-            )];
-            if replaced != 0 {
-                text.push(format!(
-                    "  {replaced} of them replaced an earlier line with the same key"
-                ));
-            }
-            if expired != 0 {
-                text.push(format!(
-                    "  {expired} of them had expired, and changed nothing"
-                ));
-            }
-            text.extend(
-                failures
-                    .iter()
-                    .map(|(line, failure)| format!("  line {line}: {failure}")),
-            );
-            if (failures.len() as u64) < failed {
-                text.push(format!("  and {} more", failed - failures.len() as u64));
-            }
-            text
-        })?;
-        Ok(exit)
+        let mut text = vec![format!(
+            "imported {imported} lines in {:.1} s, {failed} failed",
+            took.as_secs_f64()
+        )];
+        if replaced != 0 {
+            text.push(format!(
+                "  {replaced} of them replaced an earlier line with the same key"
+            ));
+        }
+        if expired != 0 {
+            text.push(format!(
+                "  {expired} of them had expired, and changed nothing"
+            ));
+        }
+        text.extend(
+            failures
+                .iter()
+                .map(|(line, failure)| format!("  line {line}: {failure}")),
+        );
+        if (failures.len() as u64) < failed {
+            text.push(format!("  and {} more", failed - failures.len() as u64));
+        }
+        ImportReport { json, text, exit }
     }
 }

@@ -9,7 +9,10 @@ use quorate_server::view::{
     cluster::{BucketView, BucketsView},
     text::{duration, parse_duration, parse_size, size},
 };
-use quorate_wire::{BucketInfo, BucketOptions, Mode, StagedChange, UnderReplicated};
+use quorate_wire::{
+    BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
+    bulk_load::split_contents_name,
+};
 use serde_json::json;
 
 use super::ring::staged_lines;
@@ -54,6 +57,27 @@ pub(crate) enum BucketCommand {
     /// Show all buckets.
     #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
+    /// Go back to the contents before the last import --swap. The present ones are kept until the next swap.
+    #[command(after_help = examples(&["bucket rollback prices"]))]
+    Rollback {
+        /// The bucket's name; or that of kept contents to go to, from bucket show.
+        name: String,
+    },
+    /// End an unfinished import --swap: delete what it has loaded, and take writes again.
+    #[command(after_help = examples(&["bucket cancel-load prices"]))]
+    CancelLoad {
+        /// The bucket's name.
+        name: String,
+    },
+    /// Delete the contents that a bucket keeps from before a swap or a rollback.
+    #[command(after_help = examples(&["bucket free prices --yes"]))]
+    Free {
+        /// The bucket's name; or that of kept contents, from bucket show, to delete only those.
+        name: String,
+        /// Confirm that the kept contents will be lost, with any late writes.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Drop a bucket with everything in it.
     #[command(after_help = examples(&["bucket drop carts --yes"]))]
     Drop {
@@ -154,6 +178,50 @@ fn bucket_line(bucket: &BucketInfo) -> String {
     let feed =
         (bucket.feed_ms > 0).then(|| format!(" feed={}", duration(bucket.feed_ms.div_ceil(1_000))));
     settings_line(bucket) + sorted + &feed.unwrap_or_default() + &indexes.unwrap_or_default()
+}
+
+/// Returns the line of a bucket, and one for each of its hidden contents.
+fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
+    let mut lines = vec![bucket_line(bucket)];
+    if let Some(load) = bucket.open_load() {
+        lines.push(format!(
+            "  {}: being loaded; the bucket takes no writes",
+            load.contents
+        ));
+    }
+    for kept in bucket.kept() {
+        let purpose = if kept.previous { " for a rollback" } else { "" };
+        let end = if kept.may_have_late_writes {
+            "bucket free, since it may have late writes"
+        } else {
+            "the next swap"
+        };
+        lines.push(format!("  {}: kept{purpose} until {end}", kept.contents));
+    }
+    lines
+}
+
+/// Returns the bucket in a name, and the name itself if it is that of contents.
+fn bucket_and_contents(name: &str) -> (&str, Option<&str>) {
+    split_contents_name(name).map_or((name, None), |(bucket, _)| (bucket, Some(name)))
+}
+
+/// Deletes the kept contents of this name, or all of this bucket.
+async fn free(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
+    let admin = client.admin();
+    if let (bucket, Some(contents)) = bucket_and_contents(name) {
+        return Ok(admin.free_contents(bucket, contents).await?);
+    }
+    let before = admin.bucket(name).await?;
+    let mut after = BucketInfo {
+        id: None,
+        version_bound: None,
+        ..before.clone()
+    };
+    for kept in before.kept() {
+        after = admin.free_contents(name, &kept.contents).await?;
+    }
+    Ok(after)
 }
 
 fn settings_line(bucket: &BucketInfo) -> String {
@@ -262,9 +330,32 @@ impl BucketCommand {
             Self::List => {
                 let buckets = &client.admin().buckets().await?;
                 return out.answer(BucketsView { buckets }, || {
-                    buckets.iter().map(bucket_line).collect()
+                    buckets.iter().flat_map(bucket_lines).collect()
                 });
             }
+            Self::Rollback { name } => {
+                let (bucket, contents) = bucket_and_contents(name);
+                client.admin().roll_back(bucket, contents).await?
+            }
+            Self::CancelLoad { name } => {
+                let info = client.admin().bucket(name).await?;
+                let none = || {
+                    Failure::new(
+                        ErrorCode::Conflict,
+                        format!("bucket {name:?} is not being loaded"),
+                    )
+                };
+                client
+                    .admin()
+                    .cancel_load(name, info.open_load().ok_or_else(none)?)
+                    .await?
+            }
+            Self::Free { yes: false, .. } => {
+                return Err(Failure::usage(
+                    "this deletes the kept contents for good; add --yes to confirm",
+                ));
+            }
+            Self::Free { name, yes: true } => free(client, name).await?,
             Self::Drop { yes: false, name } => {
                 let message = format!(
                     "dropping bucket {name:?} deletes its data; add --yes to \
@@ -279,6 +370,6 @@ impl BucketCommand {
                 });
             }
         };
-        out.answer(BucketView::new(&info), || vec![bucket_line(&info)])
+        out.answer(BucketView::new(&info), || bucket_lines(&info))
     }
 }

@@ -225,3 +225,52 @@ fn two_clusters_share_no_bucket_id() {
     });
     assert_ne!(first, second);
 }
+
+#[test]
+fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
+    use quorate_wire::bulk_load::{LoadChange, contents_name};
+
+    let mut catalogue = Catalogue::founding(5);
+    let change = |catalogue: &mut Catalogue, change| {
+        catalogue
+            .change_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
+            .unwrap()
+    };
+    let begun = change(
+        &mut catalogue,
+        LoadChange::Begin {
+            source: String::new(),
+            lease_ms: 1,
+        },
+    );
+    let load = begun.open_load().unwrap();
+    let index = IndexInfo {
+        name: "i".to_owned(),
+        ..IndexInfo::default()
+    };
+    let mut ids = BTreeSet::new();
+    for _ in 0..2 {
+        catalogue.create_index(A, DEFAULT_BUCKET, &index).unwrap();
+        ids.extend(catalogue.by_id.values().map(|info| info.indexes[0].id));
+        assert_eq!(
+            Catalogue::from_bytes(&catalogue.to_bytes()).unwrap(),
+            catalogue
+        );
+        catalogue.drop_index(DEFAULT_BUCKET, "i").unwrap();
+    }
+    assert_eq!(ids.len(), 4);
+    assert!(catalogue.drop_bucket(&load.contents).is_err());
+    // The right to read goes by the name.
+    catalogue
+        .create(A, "mine", &BucketOptions::default(), &ring_for(5))
+        .unwrap();
+    assert!(catalogue.find(&contents_name("mine", DEFAULT_ID)).is_err());
+
+    change(&mut catalogue, LoadChange::Swap(load.ticket));
+    assert!(!catalogue.is_dropped(BucketId(DEFAULT_ID)));
+    change(
+        &mut catalogue,
+        LoadChange::Free(contents_name(DEFAULT_BUCKET, DEFAULT_ID)),
+    );
+    assert!(catalogue.is_dropped(BucketId(DEFAULT_ID)));
+}

@@ -29,8 +29,21 @@ use crate::{
     },
 };
 
-fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
     RingEpoch::new(cx.cluster.config.epoch.get() + 1)
+}
+
+/// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.
+fn plan_confirmed_stop(
+    cx: &Cx<'_>,
+    name: &str,
+    epoch: RingEpoch,
+) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+    let mut next = catalogue_for_epoch(cx, next_epoch(cx));
+    let info = next.confirm_stop(name, epoch)?;
+    let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
+    let config = cx.cluster.config.defining(next.to_bytes().into(), note);
+    Ok((config, Outcome::Bucket(Box::new(info))))
 }
 
 impl RingChange {
@@ -57,6 +70,9 @@ impl RingChange {
             let proposal = match &definition {
                 Definition::Bucket { name, change } => {
                     self.plan_bucket_change(cx, directory, key, name, change)
+                }
+                Definition::Stopped { bucket, epoch } => {
+                    plan_confirmed_stop(cx, &bucket.name, *epoch)
                 }
                 Definition::Access(change) => self.plan_access_change(cx, directory, change),
             };
@@ -95,6 +111,7 @@ impl RingChange {
             BucketChange::Drop => next.drop_bucket(name)?,
             BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
             BucketChange::DropIndex(index) => next.drop_index(name, index)?,
+            BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
         };
         self.check_majority(cx, directory, "buckets")?;
         // Another node may propose the same change. Put the request's id into the configuration's
@@ -119,7 +136,7 @@ impl RingChange {
         ))
     }
 
-    fn check_majority(
+    pub(super) fn check_majority(
         &self,
         cx: &Cx<'_>,
         directory: &Directory,

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
 
+use super::leases::Leases;
 use crate::{
     cluster::Cluster,
     maintain::{
@@ -66,6 +67,7 @@ pub(crate) struct RingChange {
     /// Since when this node has waited to propose the data directories of a new cluster's members.
     pub(super) founders_since: Option<Instant>,
     pub(super) refill: Refill,
+    pub(super) leases: Leases,
     pub(super) next_report: Instant,
     /// The index of the peer that gets the next progress report while the ring is stable.
     pub(super) next_peer: usize,
@@ -116,6 +118,7 @@ impl RingChange {
             rebuild_planned_for: None,
             founders_since: None,
             refill: Refill::default(),
+            leases: Leases::default(),
             next_report: now,
             next_peer: 0,
             ready_since: None,

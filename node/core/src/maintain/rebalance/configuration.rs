@@ -32,7 +32,7 @@ use crate::{
         fetch::Fetch,
         handoff::Handoff,
         hint::HintMessage,
-        range::EpochFence,
+        range::{EpochFence, RangeKind},
         ring::{Confirm, RingMessage},
         strong::StrongRequest,
     },
@@ -40,6 +40,25 @@ use crate::{
     serve::peers::resend_after_stale_epoch,
     storage::{RecordKey, Write, ring::META_CONFIG_KEY},
 };
+
+/// Returns the id of a read whose sender may not know that its bucket is dropped. A node that has missed a
+/// swap would show its clients the half-deleted contents.
+fn stale_read_of_dropped(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
+    let (id, epoch, bucket) = if let Message::Fetch { id, epoch, request } = message {
+        (id, epoch, request.key.bucket)
+    } else if let Message::ReadRange { id, epoch, request } = message
+        && let RangeKind::Keys { bucket, .. }
+        | RangeKind::Items {
+            collection: RecordKey { bucket, .. },
+            ..
+        } = &request.kind
+    {
+        (id, epoch, *bucket)
+    } else {
+        return None;
+    };
+    (*epoch < cx.cluster.config.epoch && cx.cluster.catalogue.is_dropped(bucket)).then_some(*id)
+}
 
 impl RingChange {
     pub(crate) fn on_message(
@@ -78,6 +97,8 @@ impl RingChange {
             RingMessage::Staged(bytes) => self.merge_staged(cx, from, id, &bytes),
             RingMessage::StagedIs(_) | RingMessage::Confirmed => {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
+                // The last confirmation of a load is followed by another change.
+                self.propose_waiting_change(cx, operations, directory);
             }
         }
     }
@@ -90,6 +111,10 @@ impl RingChange {
         from: NodeId,
         message: &Message,
     ) -> bool {
+        if let Some(id) = stale_read_of_dropped(cx, message) {
+            cx.refuse_stale_epoch(from, id);
+            return false;
+        }
         let (id, epoch, fence) = match message {
             Message::Replicate { id, epoch, key, .. }
             | Message::Fetch {

@@ -7,6 +7,7 @@
 //! ring, have adopted the configuration. So the client's next request sees the change through any
 //! live node. A node that was down fetches the configuration before it reports that it is ready.
 //! A change of access waits only briefly for confirmations, and its answer names the nodes that gave none.
+//! If all nodes confirm that a load or a rollback has stopped writes, a second change records that.
 //!
 //! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
 //! proposed (`buckets`).
@@ -37,8 +38,16 @@ const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A change of the cluster configuration that leaves the ring as it is.
 #[derive(Clone, Debug)]
 pub(crate) enum Definition {
-    Bucket { name: String, change: BucketChange },
+    Bucket {
+        name: String,
+        change: BucketChange,
+    },
     Access(AccessChange),
+    /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
+    Stopped {
+        bucket: Box<BucketInfo>,
+        epoch: RingEpoch,
+    },
 }
 
 /// What the answer reports if a proposal is chosen.
@@ -105,8 +114,11 @@ impl DefineOp {
         self.state = ChangeState::Proposed { config, outcome };
     }
 
-    /// Answers the client with an error.
+    /// Answers the client with an error, unless its own change is made already.
     pub(crate) fn refuse(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+        if let Definition::Stopped { bucket, .. } = &self.definition {
+            return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
+        }
         cx.fail(self.origin, error)
     }
 
@@ -157,10 +169,25 @@ impl DefineOp {
         self.reply_if_confirmed(cx)
     }
 
-    fn reply_if_confirmed(&self, cx: &mut Cx<'_>) -> Flow {
-        let ChangeState::Spreading { outcome, .. } = &self.state else {
+    fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let ChangeState::Spreading { outcome, epoch } = &self.state else {
             return self.wait();
         };
+        if let Outcome::Bucket(bucket) = outcome
+            && cx
+                .cluster
+                .catalogue
+                .has_stopped_writes_in(&bucket.name, *epoch)
+            && self.unconfirmed_nodes(cx).is_empty()
+        {
+            self.definition = Definition::Stopped {
+                bucket: bucket.clone(),
+                epoch: *epoch,
+            };
+            self.state = ChangeState::Waiting;
+            self.confirmations.restart();
+            return self.wait();
+        }
         let members = cx.cluster.ring.members();
         let confirmed = members
             .iter()
@@ -185,9 +212,25 @@ impl DefineOp {
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let (what, command) = match &self.definition {
             Definition::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
+            Definition::Stopped { bucket, .. } => {
+                (format!("bucket {:?}", bucket.name), "bucket show")
+            }
             Definition::Access(_) => ("access".to_owned(), "access list"),
         };
         let needs_stable = matches!(self.definition, Definition::Bucket { .. });
+        // For the owner of a load, `conflict` means that it has lost the load.
+        let is_load = matches!(
+            self.definition,
+            Definition::Bucket {
+                change: BucketChange::Load(_),
+                ..
+            }
+        );
+        let busy = if is_load {
+            ErrorCode::Unavailable
+        } else {
+            ErrorCode::Conflict
+        };
         match &self.state {
             ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
@@ -195,14 +238,14 @@ impl DefineOp {
                      {what} was not changed. See quorate ring transfers",
                     cx.cluster.config.phase.as_str(),
                 );
-                ErrorBody::new(ErrorCode::Conflict, message)
+                ErrorBody::new(busy, message)
             }
             ChangeState::Waiting => {
                 let message = format!(
                     "other changes were agreed on all the time; {what} was not changed. \
                      Try again"
                 );
-                ErrorBody::new(ErrorCode::Conflict, message)
+                ErrorBody::new(busy, message)
             }
             ChangeState::Proposed { .. } => {
                 let message = format!(
@@ -232,7 +275,8 @@ impl DefineOp {
             {
                 return self.reply_if_confirmed(cx);
             }
-            return cx.fail(self.origin, self.timeout_error(cx));
+            let error = self.timeout_error(cx);
+            return self.refuse(cx, error);
         }
         if let ChangeState::Spreading { epoch, .. } = self.state
             && self.confirmations.back_off_if_due(cx)

@@ -58,6 +58,7 @@ impl RingChange {
         }
         if self.next_report <= cx.now.mono {
             self.send_due_reports(cx);
+            self.cancel_abandoned_load(cx, directory);
         }
         self.start_due_work(cx, operations, directory);
     }

@@ -567,7 +567,7 @@ fn resolve_staged_change(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Chang
         StagedChange::Resize { partitions } => Change::Resize(partitions),
         StagedChange::Placement { name, counts } => Change::Placement(name, counts),
         StagedChange::Bucket { name, target } => {
-            cx.cluster.catalogue.find(&name)?;
+            cx.cluster.catalogue.find_served(&name)?;
             Change::Bucket(name, target)
         }
     }])

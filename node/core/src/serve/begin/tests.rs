@@ -10,10 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_wire::{
     BucketChange, GetRequest, Limit, MaintenanceRequest, Request, Response, RingRequest,
-    WriteRequest,
+    WriteRequest, bulk_load::LoadChange,
 };
 
 use crate::{
+    cluster::buckets::Catalogue,
     effect::api::HostStatus,
     message::{
         ForwardRequest, Message, Principal, Role, RpcId,
@@ -107,6 +108,13 @@ fn a_request_needs_the_role_for_what_it_does() {
     .within(0);
     for (role, request) in [
         (Role::Read, write),
+        (
+            Role::Write,
+            Request::Put(WriteRequest {
+                bucket: "default@1".to_owned(),
+                ..WriteRequest::default()
+            }),
+        ),
         (Role::Write, commit),
         (Role::Write, drop),
         (Role::Write, salvage),
@@ -282,4 +290,42 @@ fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
     });
     let expires = fixture.written(put).siblings[0].expires_at_ms;
     assert_eq!(expires, Some(fixture.now.wall_ms + 60_000));
+}
+
+#[test]
+fn nobody_reads_contents_that_are_being_deleted() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.record_key("k");
+    let get = fixture.get("k", 2);
+    let config = fixture.config();
+    let epoch = config.epoch;
+    let mut catalogue = Catalogue::founding(3);
+    let mut change = |change| {
+        catalogue
+            .change_loads(node(1), "default", &change, epoch)
+            .unwrap()
+    };
+    let begun = change(LoadChange::Begin {
+        source: String::new(),
+        lease_ms: 1,
+    });
+    let swapped = change(LoadChange::Swap(begun.open_load().unwrap().ticket));
+    change(LoadChange::Free(swapped.kept()[0].contents.clone()));
+    fixture.adopt(&config.defining(catalogue.to_bytes().into(), String::new()));
+    assert_eq!(fixture.code(get), "unavailable");
+
+    let request = Fetch {
+        key,
+        full_max: None,
+        known: None,
+    };
+    fixture.hear(
+        2,
+        Message::Fetch {
+            id: RpcId(1),
+            epoch,
+            request,
+        },
+    );
+    assert_eq!(stale(&mut fixture), 1);
 }

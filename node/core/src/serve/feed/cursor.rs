@@ -204,10 +204,14 @@ impl FeedCursor {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if bucket.id != self.interest.bucket {
-            return Err(resync_error("the bucket was dropped and created again"));
+            return Err(resync_error(
+                "the bucket was dropped and created again, or swapped",
+            ));
         }
         if bucket.info.feed_starts != self.starts {
-            return Err(resync_error("the feed was turned off and on again"));
+            return Err(resync_error(
+                "the feed was turned off and on again, or the bucket was rolled back",
+            ));
         }
         let site = self.site.as_deref();
         if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {

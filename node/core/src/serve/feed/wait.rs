@@ -457,7 +457,13 @@ impl Operation for WaitOp {
                 self.wait()
             }
             Input::Timeout => self.on_timeout(cx),
-            Input::Replan => self.on_change_notified(cx),
+            Input::Replan => {
+                // After a swap, the waiter watches the new contents.
+                if let Ok(bucket) = cx.cluster.catalogue.find(self.watched.bucket()) {
+                    self.record_key.bucket = bucket.id;
+                }
+                self.on_change_notified(cx)
+            }
             Input::Cancel => self.end(cx, Response::Error(cancelled_error())),
             Input::Notice(_) | Input::Refresh => self.wait(),
         }

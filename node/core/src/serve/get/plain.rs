@@ -44,7 +44,7 @@ use crate::{
         gather::Gather,
         operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled_error},
     },
-    serve::to_client_version,
+    serve::{to_client_version, validate::check_not_dropped},
     storage::{RecordKey, feed::state_digest, identity::state::Lifecycle},
 };
 
@@ -653,6 +653,11 @@ impl ReadOp {
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if matches!(self.reader, ReadFor::Client { .. })
+            && let Err(error) = check_not_dropped(cx, self.record_key.bucket)
+        {
+            return self.end(cx, Err(error));
+        }
         let quorum =
             cx.cluster
                 .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);

@@ -34,7 +34,10 @@ use crate::{
         operation::{Flow, Input, Operation},
         resend::Resend,
     },
-    serve::{KEYS_PAGE_MAX, to_client_version, validate::invalid},
+    serve::{
+        KEYS_PAGE_MAX, to_client_version,
+        validate::{check_not_dropped, invalid},
+    },
     storage::{
         BucketId, RecordKey, format,
         scan::{ScanOrder, StoreRange},
@@ -277,7 +280,10 @@ impl Operation for ListingOp {
             }
             Input::Timeout if self.can_succeed(cx) => self.pages.resend_if_due(cx),
             Input::Timeout => return cx.fail(self.origin, self.no_quorum_error(cx)),
-            Input::Replan => self.begin_round(cx),
+            Input::Replan => match check_not_dropped(cx, self.bucket.id) {
+                Ok(()) => self.begin_round(cx),
+                Err(error) => return cx.fail(self.origin, error),
+            },
             Input::Notice(_) | Input::Cancel | Input::Refresh => {}
         }
         self.wait()

@@ -186,7 +186,13 @@ impl Plan {
 
     /// Fails if the bucket or the index has been dropped since the query began.
     pub(super) fn check_not_dropped(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
-        let now = cx.cluster.catalogue.find(&self.bucket.info.name)?;
+        // After a swap, the query goes on in the contents in which it began.
+        let catalogue = &cx.cluster.catalogue;
+        let now = catalogue.find(
+            catalogue
+                .name(self.bucket.id)
+                .unwrap_or(&self.bucket.info.name),
+        )?;
         let index = self
             .index()
             .map(|index| now.index(&index.name))

@@ -1,0 +1,364 @@
+//! Bulk loads: a bucket serves one of several *contents*, each with a bucket id of its own.
+//!
+//! The others are hidden: those of an open load, and those that are kept for a rollback. They have the
+//! bucket's settings and tokens, so whatever goes by id replicates, repairs and moves them like any bucket.
+//! A swap only changes the id for which the name stands. `NAME@ID` names contents, hidden or not.
+//!
+//! A load stops the writes of clients, but a node that has not heard of it still acknowledges them. So a swap
+//! deletes kept contents only if all nodes had confirmed the stop. Only an operator deletes the others.
+//!
+//! Not decided here: when all have confirmed (`rebalance::define`), and when a load is abandoned
+//! (`rebalance::leases`).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use quorate_ring::{NodeId, RingEpoch};
+use quorate_wire::{
+    BucketInfo, ErrorBody, ErrorCode,
+    bulk_load::{
+        BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
+    },
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Bucket, Catalogue, CatalogueEntry, invalid, truncate_name};
+use crate::{message::BucketId, model::versions::mode};
+
+/// The most contents that a bucket keeps.
+const KEPT_MAX: usize = 4;
+const SOURCE_BYTES_MAX: usize = 64;
+const LEASE_MS_MAX: u32 = 86_400_000;
+
+/// What clients do not see of a bucket's loads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Hidden {
+    /// The id of each hidden contents, and the ids of its indexes by name.
+    contents: BTreeMap<u64, BTreeMap<String, u64>>,
+    /// The epoch that has stopped writes, while its confirmation can still be recorded.
+    stopped_in: Option<RingEpoch>,
+    /// The ticket of the load whose swap has brought the served contents.
+    swapped_by: Option<u64>,
+}
+
+impl Hidden {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+fn conflict(problem: &str) -> ErrorBody {
+    ErrorBody::new(
+        ErrorCode::Conflict,
+        format!("{problem}; nothing was changed"),
+    )
+}
+
+fn id_of(contents: &str) -> u64 {
+    split_contents_name(contents).map_or(0, |(_, id)| id)
+}
+
+impl CatalogueEntry {
+    /// Returns the hidden contents, each with its settings.
+    pub(super) fn hidden_contents(&self) -> impl Iterator<Item = (BucketId, Arc<BucketInfo>)> {
+        self.hidden.contents.iter().map(|(id, index_ids)| {
+            let mut info = BucketInfo {
+                name: contents_name(&self.info.name, *id),
+                loads: None,
+                // Consumers resync at a swap, so nobody would read the log.
+                feed_ms: 0,
+                ..BucketInfo::clone(&self.info)
+            };
+            // Each read after the swap must meet an owner that has the loaded value.
+            info.w = info.w.max(info.n.saturating_sub(info.r) + 1);
+            info.sloppy = false;
+            set_index_ids(&mut info, index_ids);
+            (BucketId(*id), Arc::new(info))
+        })
+    }
+
+    /// Serves the hidden contents of this name, and hides the others. Returns the name of those.
+    fn serve(&mut self, contents: &str) -> String {
+        let info = Arc::make_mut(&mut self.info);
+        let old = std::mem::replace(&mut self.id, id_of(contents));
+        let ids = info
+            .indexes
+            .iter()
+            .map(|index| (index.name.clone(), index.id));
+        self.hidden.contents.insert(old, ids.collect());
+        set_index_ids(
+            info,
+            &self.hidden.contents.remove(&self.id).unwrap_or_default(),
+        );
+        // After a rollback, the id is again that of old cursors, but the log has a hole.
+        info.feed_starts = info.feed_starts.saturating_add(1);
+        contents_name(&info.name, old)
+    }
+
+    fn swap(&mut self, loads: &mut BulkLoads, load: &BulkLoad) {
+        loads.kept.retain(|kept| kept.may_have_late_writes);
+        let kept = KeptContents {
+            contents: self.serve(&load.contents),
+            previous: true,
+            may_have_late_writes: !load.confirmed,
+        };
+        keep(loads, kept);
+        self.hidden.swapped_by = Some(load.ticket);
+    }
+
+    fn roll_back(&mut self, loads: &mut BulkLoads, to: Option<&str>) -> Result<(), ErrorBody> {
+        let name = &self.info.name;
+        if loads.open.is_some() {
+            return Err(conflict(&format!(
+                "bucket {name:?} is being loaded, which `quorate bucket cancel-load {name}` ends"
+            )));
+        }
+        let target = take_kept(loads, name, to)?;
+        let kept = KeptContents {
+            contents: self.serve(&target.contents),
+            previous: false,
+            may_have_late_writes: true,
+        };
+        keep(loads, kept);
+        self.hidden.swapped_by = None;
+        Ok(())
+    }
+}
+
+fn set_index_ids(info: &mut BucketInfo, ids: &BTreeMap<String, u64>) {
+    for index in &mut info.indexes {
+        index.id = ids.get(&index.name).copied().unwrap_or(0);
+    }
+}
+
+fn keep(loads: &mut BulkLoads, latest: KeptContents) {
+    for kept in &mut loads.kept {
+        kept.previous = false;
+    }
+    loads.kept.insert(0, latest);
+}
+
+/// Removes the `wanted` contents from those that are kept, or else the previous ones.
+fn take_kept(
+    loads: &mut BulkLoads,
+    name: &str,
+    wanted: Option<&str>,
+) -> Result<KeptContents, ErrorBody> {
+    let is_wanted = |kept: &KeptContents| wanted.map_or(kept.previous, |it| it == kept.contents);
+    let position = loads.kept.iter().position(is_wanted).ok_or_else(|| {
+        let which = wanted.map_or(
+            "from before a swap, or was rolled back already",
+            |_| "of that name",
+        );
+        conflict(&format!(
+            "bucket {name:?} keeps no contents {which} (see `quorate bucket show {name}`)"
+        ))
+    })?;
+    Ok(loads.kept.remove(position))
+}
+
+fn take_load(loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
+    let own = loads.open.take_if(|load| load.ticket == ticket);
+    own.ok_or_else(|| conflict("the load was cancelled, or another one has taken its place"))
+}
+
+impl Catalogue {
+    /// Returns the contents of this name; `None` if it is not the name of contents.
+    pub(super) fn find_contents(&self, name: &str) -> Option<Result<Bucket, ErrorBody>> {
+        let (bucket, number) = split_contents_name(name)?;
+        let id = BucketId(number);
+        let is_its = |entry: &CatalogueEntry| {
+            entry.id == number || entry.hidden.contents.contains_key(&number)
+        };
+        if let Some(info) = self.by_id.get(&id).cloned()
+            && self.entries.get(bucket).is_some_and(is_its)
+        {
+            return Some(Ok(Bucket { id, info }));
+        }
+        let name = contents_name(&truncate_name(bucket), number);
+        Some(Err(if self.was_ever_created(number) {
+            let message =
+                format!("the contents {name:?} are deleted: freed, cancelled or replaced");
+            ErrorBody::new(ErrorCode::UnknownBucket, message)
+        } else {
+            let message = format!("this node has not heard of the contents {name:?}; try again");
+            ErrorBody::new(ErrorCode::Unavailable, message)
+        }))
+    }
+
+    /// Returns the ids of a bucket's hidden contents.
+    pub(crate) fn hidden_ids(&self, name: &str) -> impl Iterator<Item = BucketId> {
+        let entry = self.entries.get(name).into_iter();
+        entry.flat_map(|entry| entry.hidden.contents.keys().copied().map(BucketId))
+    }
+
+    /// Returns the open loads, each with the name of its bucket.
+    pub(crate) fn open_loads(&self) -> impl Iterator<Item = (&String, &BulkLoad)> {
+        let entries = self.entries.iter();
+        entries.filter_map(|(name, entry)| Some((name, entry.info.open_load()?)))
+    }
+
+    /// Checks that `bucket`, which a request calls `name`, takes writes. True if they belong to a load.
+    pub(crate) fn check_writable(&self, name: &str, bucket: &Bucket) -> Result<bool, ErrorBody> {
+        if let Some((of, id)) = split_contents_name(name) {
+            let load = self
+                .entries
+                .get(of)
+                .and_then(|entry| entry.info.open_load());
+            if load.is_some_and(|load| id_of(&load.contents) == id) {
+                return Ok(true);
+            }
+            let message =
+                format!("the contents {name:?} are not being loaded; nothing was applied");
+            return Err(ErrorBody::new(ErrorCode::UnknownBucket, message));
+        }
+        if bucket.info.open_load().is_some() {
+            let message = format!(
+                "bucket {name:?} takes no writes during a bulk load; nothing was applied. Try again \
+                 later, or end the load with `quorate bucket cancel-load {name}`"
+            );
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        Ok(false)
+    }
+
+    /// Applies a change that is proposed for `epoch`, and returns the bucket's settings.
+    pub(crate) fn change_loads(
+        &mut self,
+        author: NodeId,
+        name: &str,
+        change: &LoadChange,
+        epoch: RingEpoch,
+    ) -> Result<BucketInfo, ErrorBody> {
+        let mut entry = self.entry(name)?.clone();
+        let mut loads = entry.info.loads.clone().unwrap_or_default();
+        entry.hidden.stopped_in = None;
+        match change {
+            LoadChange::Begin { source, lease_ms } => {
+                entry.hidden.stopped_in = loads.open.is_none().then_some(epoch);
+                loads.open = Some(self.begin_load(author, &entry, source, *lease_ms)?);
+            }
+            LoadChange::Renew(ticket) => {
+                let load = take_load(&mut loads, *ticket)?;
+                loads.open.insert(load).renewals += 1;
+            }
+            LoadChange::Swap(ticket) if entry.hidden.swapped_by == Some(*ticket) => {}
+            LoadChange::Swap(ticket) => {
+                let load = take_load(&mut loads, *ticket)?;
+                entry.swap(&mut loads, &load);
+            }
+            LoadChange::Cancel(ticket) => drop(take_load(&mut loads, *ticket)?),
+            LoadChange::Rollback(to) => {
+                entry.roll_back(&mut loads, to.as_deref())?;
+                entry.hidden.stopped_in = Some(epoch);
+            }
+            LoadChange::Free(contents) => drop(take_kept(&mut loads, name, Some(contents))?),
+        }
+        let mut info = BucketInfo::clone(&entry.info);
+        info.loads = (*loads != BulkLoads::default()).then_some(loads);
+        self.entries.insert(name.to_owned(), entry);
+        self.align_hidden(author, &info);
+        Ok(self.replace_bucket(info))
+    }
+
+    fn begin_load(
+        &mut self,
+        author: NodeId,
+        entry: &CatalogueEntry,
+        source: &str,
+        lease_ms: u32,
+    ) -> Result<BulkLoad, ErrorBody> {
+        let info = &entry.info;
+        let name = &info.name;
+        if mode::of(info).uses_consensus() {
+            return Err(invalid(format!(
+                "bucket {name:?} is strong, and cannot be swapped: nodes switch one after the other, so a \
+                 lock could have two holders. Nothing was changed"
+            )));
+        }
+        if source.len() > SOURCE_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
+            return Err(invalid(format!(
+                "a source has at most {SOURCE_BYTES_MAX} bytes, and lease_ms is 1 to {LEASE_MS_MAX}"
+            )));
+        }
+        if info
+            .kept()
+            .iter()
+            .filter(|kept| kept.may_have_late_writes)
+            .count()
+            >= KEPT_MAX
+        {
+            return Err(conflict(&format!(
+                "bucket {name:?} keeps {KEPT_MAX} contents that may have late writes, and has no room for \
+                 more until `quorate bucket free {name}` deletes them"
+            )));
+        }
+        let earlier = info.open_load();
+        if earlier.is_none() {
+            self.check_room()?;
+        }
+        let ticket = self.new_id(author);
+        let contents = match earlier {
+            Some(load) if load.source == source => load.contents.clone(),
+            Some(_) | None => contents_name(name, ticket | (entry.id & BucketId::SORTED)),
+        };
+        Ok(BulkLoad {
+            contents,
+            source: source.to_owned(),
+            ticket,
+            lease_ms,
+            renewals: 0,
+            confirmed: earlier.is_some_and(|load| load.confirmed),
+        })
+    }
+
+    /// Gives a bucket the hidden contents that `info` lists, each with ids of its own for the indexes.
+    pub(super) fn align_hidden(&mut self, author: NodeId, info: &BucketInfo) {
+        let Some(mut entry) = self.entries.remove(&info.name) else {
+            return;
+        };
+        let mut before = std::mem::take(&mut entry.hidden.contents);
+        let kept = info.kept().iter().map(|kept| &kept.contents);
+        for contents in kept.chain(info.open_load().map(|load| &load.contents)) {
+            let mut ids = before.remove(&id_of(contents)).unwrap_or_default();
+            for index in &info.indexes {
+                ids.entry(index.name.clone())
+                    .or_insert_with(|| self.new_id(author));
+            }
+            entry.hidden.contents.insert(id_of(contents), ids);
+        }
+        self.entries.insert(info.name.clone(), entry);
+    }
+
+    /// Drops an index of a bucket's hidden contents.
+    pub(super) fn drop_hidden_index(&mut self, name: &str, index: &str) {
+        let entry = self.entries.get_mut(name).into_iter();
+        for ids in entry.flat_map(|entry| entry.hidden.contents.values_mut()) {
+            ids.remove(index);
+        }
+    }
+
+    /// True if the last change of the bucket's loads was in `epoch`, and has stopped writes.
+    pub(crate) fn has_stopped_writes_in(&self, name: &str, epoch: RingEpoch) -> bool {
+        let entry = self.entries.get(name);
+        entry.is_some_and(|entry| entry.hidden.stopped_in == Some(epoch))
+    }
+
+    /// Records that all nodes have adopted `epoch`, in which a load or a rollback has stopped writes.
+    pub(crate) fn confirm_stop(
+        &mut self,
+        name: &str,
+        epoch: RingEpoch,
+    ) -> Result<BucketInfo, ErrorBody> {
+        if !self.has_stopped_writes_in(name, epoch) {
+            return Err(conflict("the bucket's contents have changed since"));
+        }
+        let mut info = BucketInfo::clone(&self.entry(name)?.info);
+        let loads = info.loads.get_or_insert_default();
+        if let Some(load) = &mut loads.open {
+            load.confirmed = true;
+        } else if let Some(kept) = loads.kept.first_mut() {
+            kept.may_have_late_writes = false;
+        }
+        Ok(self.replace_bucket(info))
+    }
+}

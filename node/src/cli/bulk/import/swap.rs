@@ -1,0 +1,234 @@
+//! `quorate import --swap`: an ordinary import into hidden contents, and then their swap.
+//!
+//! The load's source is a hash of the file and of the options that say how to read it. So the same command
+//! finds what it has written before, and any other begins with empty contents.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    time::{Duration, SystemTime},
+};
+
+use quorate_client::{Client, admin::BulkLoad};
+use quorate_wire::{BucketInfo, ErrorCode, bulk_load::contents_name};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{ImportArgs, ImportReport};
+use crate::cli::{
+    bulk::{retry::Attempts, tally::BulkTally},
+    failure::Failure,
+    terminal::{
+        output::{Out, note},
+        quoting::program,
+    },
+};
+
+/// For how long an interrupted load can be resumed, and keeps writers out.
+const LEASE_MINUTES: u64 = 15;
+const RENEW_EVERY: Duration = Duration::from_secs(180);
+
+/// An import that replaces the contents of its bucket.
+pub(super) struct SwapRun<'a> {
+    pub(super) args: &'a ImportArgs,
+    pub(super) client: &'a Client,
+    pub(super) retry_for: Option<Duration>,
+}
+
+impl SwapRun<'_> {
+    /// Loads the file, and swaps if every line was acknowledged. Returns the exit code.
+    pub(super) async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
+        let bucket = &self.args.bucket;
+        let admin = self.client.admin();
+        // A mistyped name must not replace an open load.
+        if !self.args.reads_stdin()
+            && self
+                .args
+                .file
+                .metadata()
+                .map_or(true, |about| about.is_dir())
+        {
+            self.args.open()?;
+        }
+        admin.bucket(bucket).await?;
+        let version = self.file_version();
+        let source = self.source(version.is_some()).await?;
+        let lease = Duration::from_secs(60 * LEASE_MINUTES);
+        let load = self
+            .insist(|| admin.begin_load(bucket, &source, lease))
+            .await?;
+        let result = tokio::select! {
+            biased;
+            result = self.load_and_swap(&load, version) => result,
+            failure = self.renew(&load) => Err(failure),
+        };
+        match result {
+            Ok((mut report, swapped)) => {
+                report.json["bucket"] = json!(bucket);
+                report.json["swapped"] = json!(swapped.is_some());
+                match swapped {
+                    Some(info) => add_kept(&mut report, &info),
+                    None => report.text.push(self.give_up(&load, report.exit).await),
+                }
+                report.print(out)
+            }
+            Err(mut failure) => {
+                let outcome = self.give_up(&load, failure.code.exit_code()).await;
+                failure.message = format!("{failure}; {outcome}");
+                Err(failure)
+            }
+        }
+    }
+
+    /// Returns the file's size and time of change; `None` if it cannot be read twice.
+    fn file_version(&self) -> Option<(u64, SystemTime)> {
+        let about = fs::metadata(&self.args.file).ok()?;
+        (about.is_file() && !self.args.reads_stdin())
+            .then_some((about.len(), about.modified().ok()?))
+    }
+
+    /// Returns the source of the load. That of a pipe is random, since nobody knows what will come.
+    async fn source(&self, is_file: bool) -> Result<String, Failure> {
+        let args = self.args;
+        let options = (
+            args.file.extension(),
+            args.format,
+            &args.key,
+            &args.sort,
+            &args.number,
+            args.db,
+        );
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(format!("{options:?}").as_bytes());
+        if !is_file {
+            return Ok(hasher
+                .update(self.client.op_id().as_bytes())
+                .finalize()
+                .to_string());
+        }
+        let mut file = File::open(&args.file)?;
+        let hashing = tokio::task::spawn_blocking(move || {
+            let mut buffer = vec![0; 1 << 16];
+            while let length @ 1.. = file.read(&mut buffer)? {
+                hasher.update(&buffer[..length]);
+            }
+            io::Result::Ok(hasher.finalize().to_string())
+        });
+        Ok(hashing.await.map_err(io::Error::other)??)
+    }
+
+    /// Returns the report of the import, and the bucket if it was swapped.
+    async fn load_and_swap(
+        &self,
+        load: &BulkLoad,
+        version: Option<(u64, SystemTime)>,
+    ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
+        let admin = self.client.admin();
+        let hidden = self.insist(|| admin.bucket(&load.contents)).await?;
+        let report = self
+            .args
+            .import_into(hidden, self.client, self.retry_for)
+            .await?;
+        if report.exit != 0 {
+            return Ok((report, None));
+        }
+        if report.json["imported"] == 0 {
+            return Err(Failure::usage(
+                "the input is empty, as that of a failed job would be",
+            ));
+        }
+        if self.file_version() != version {
+            return Err(Failure::usage("the file has changed while it was read"));
+        }
+        let swapped = self.insist(|| admin.swap(&self.args.bucket, load)).await?;
+        Ok((report, Some(swapped)))
+    }
+
+    /// Renews the lease, until the load is another command's.
+    async fn renew(&self, load: &BulkLoad) -> Failure {
+        let admin = self.client.admin();
+        loop {
+            sleep(RENEW_EVERY).await;
+            // A renewal also fails just after this command's own swap.
+            if let Err(error) = admin.renew_load(&self.args.bucket, load).await
+                && error.code() == ErrorCode::Conflict
+                && let Ok(info) = admin.bucket(&self.args.bucket).await
+                && info
+                    .open_load()
+                    .is_some_and(|open| open.ticket != load.ticket)
+            {
+                return error.into();
+            }
+        }
+    }
+
+    /// Repeats a request while the cluster cannot serve it, and says once why.
+    async fn insist<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = quorate_client::Result<T>>,
+    {
+        let tally = BulkTally::default();
+        let mut attempts = Attempts::new(&tally, self.retry_for);
+        loop {
+            let failure = match request().await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => Failure::from(error),
+            };
+            let news = tally
+                .trouble()
+                .is_none()
+                .then(|| format!("waiting: {failure}"));
+            attempts.again(failure).await?;
+            if let Some(news) = news {
+                note(&news);
+            }
+        }
+    }
+
+    /// Cancels a load whose input is bad, and leaves any other to be resumed. Says what is true afterwards.
+    async fn give_up(&self, load: &BulkLoad, exit: u8) -> String {
+        let bucket = &self.args.bucket;
+        let admin = self.client.admin();
+        let program = program();
+        if exit == ErrorCode::InvalidArgument.exit_code() || self.file_version().is_none() {
+            // The next request shows whether this one has worked.
+            let _ = admin.cancel_load(bucket, load).await;
+        }
+        let Ok(info) = admin.bucket(bucket).await else {
+            return format!(
+                "`{program} bucket show {bucket}` tells whether the load is still open"
+            );
+        };
+        if info
+            .id
+            .is_some_and(|id| contents_name(bucket, id) == load.contents)
+        {
+            format!("{bucket} has the contents of the file all the same")
+        } else if info
+            .open_load()
+            .is_some_and(|open| open.ticket == load.ticket)
+        {
+            format!(
+                "{bucket} is not swapped yet, and takes no writes for up to {LEASE_MINUTES} minutes. The \
+                 same command goes on with the load; `{program} bucket cancel-load {bucket}` ends it"
+            )
+        } else {
+            format!("nothing was swapped: this command has not changed {bucket}")
+        }
+    }
+}
+
+fn add_kept(report: &mut ImportReport, info: &BucketInfo) {
+    let (name, program) = (&info.name, program());
+    report.json["kept"] = serde_json::to_value(info.kept()).unwrap_or(Value::Null);
+    report.text.push(format!(
+        "swapped {name}; `{program} bucket rollback {name}` goes back"
+    ));
+    for kept in info.kept().iter().filter(|kept| kept.may_have_late_writes) {
+        let contents = &kept.contents;
+        note(&format!(
+            "a node that was out of reach may have acknowledged late writes to the old contents. `{program} \
+             export {contents}` shows them, until `{program} bucket free {contents}`"
+        ));
+    }
+}

@@ -1,0 +1,117 @@
+//! `import --swap`, and the commands for a bucket's loads and kept contents.
+
+use std::{fs, process::Stdio};
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+/// Writes a file of documents that all have the file's name as their `day`.
+fn write_file(dev: &Dev, day: &str, count: usize, tail: &str) {
+    let lines =
+        (0..count).map(|id| json!({ "id": format!("k{id}"), "day": day }).to_string() + "\n");
+    fs::write(dev.path(day), lines.collect::<String>() + tail).unwrap();
+}
+
+fn swap(file: &str) -> [&str; 8] {
+    [
+        "import", "default", file, "--swap", "--format", "jsonl", "--key", "id",
+    ]
+}
+
+fn loads(dev: &Dev) -> Value {
+    dev.ok(&words("bucket show default")).json["loads"].clone()
+}
+
+fn keys_in(dev: &Dev, bucket: &str) -> usize {
+    let export = dev.output(&["export", bucket]);
+    assert!(export.status.success(), "{export:?}");
+    String::from_utf8(export.stdout).unwrap().lines().count()
+}
+
+#[tokio::test]
+async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
+    let dev = Dev::start();
+    let client = dev.client().await;
+    let bucket = client.bucket("default");
+    let indexed = async || bucket.find("by-day").page().await.unwrap().items.len();
+    dev.ok(&words("bucket set default --feed 1h"));
+    dev.ok(&words("index create default by-day /day"));
+    write_file(&dev, "monday", 5, "");
+    write_file(&dev, "tuesday", 3, "");
+    assert_eq!(dev.ok(&swap("monday")).json["swapped"], true);
+    assert_eq!(indexed().await, 5);
+    let cursor = bucket.feed().next().await.unwrap().cursor;
+    let session = client.session().bucket("default");
+    session.get("k0").send().await.unwrap();
+    let rest = bucket
+        .find("by-day")
+        .limit(1)
+        .page()
+        .await
+        .unwrap()
+        .next
+        .unwrap();
+
+    dev.ok(&swap("tuesday"));
+    let rest = bucket.find("by-day").after(&rest).page().await.unwrap();
+    assert_eq!(rest.items.len(), 4, "a query ends in the old contents");
+    assert_eq!([indexed().await, keys_in(&dev, "default")], [3, 3]);
+    session.put("k0", "{}").send().await.unwrap_err();
+    session.put("k0", "{}").send().await.unwrap();
+    dev.ok(&words("bucket rollback default"));
+    assert_eq!([indexed().await, keys_in(&dev, "default")], [5, 5]);
+    let error = bucket
+        .feed()
+        .cursor(Some(&cursor))
+        .next()
+        .await
+        .unwrap_err();
+    assert_eq!(error.code().as_str(), "resync");
+
+    assert_eq!(
+        keys_in(&dev, loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
+        3
+    );
+    dev.refused(2, "invalid_argument", &words("bucket free default"));
+    dev.ok(&words("bucket free default --yes"));
+    assert_eq!(loads(&dev), Value::Null);
+}
+
+#[test]
+fn bad_input_changes_nothing_and_a_killed_load_goes_on() {
+    let dev = Dev::start();
+    dev.ok(&words("put default old 1"));
+    write_file(&dev, "bad", 3, "{\n");
+    write_file(&dev, "empty", 0, "");
+    write_file(&dev, "long", 1_500, "");
+    assert_eq!(dev.run(&swap("bad")).json["errors"][0]["line"], 4);
+    dev.refused(2, "invalid_argument", &swap("empty"));
+    assert_eq!((loads(&dev), keys_in(&dev, "default")), (Value::Null, 1));
+    dev.ok(&words("bucket create locks --mode strong"));
+    dev.refused(
+        2,
+        "invalid_argument",
+        &words("import locks long --key id --swap"),
+    );
+
+    // With r = 1, the load waits for the node that is down.
+    dev.ok(&words("bucket set default --r 1"));
+    dev.node("kill", 3);
+    let mut import = dev
+        .command(&swap("long"))
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    wait_until("the load is open", || loads(&dev)["open"].is_object());
+    import.kill().unwrap();
+    import.wait().unwrap();
+    let contents = loads(&dev)["open"]["contents"].clone();
+    dev.refused(5, "unavailable", &words("put default new 1"));
+    dev.node("start", 3);
+    assert_eq!(
+        dev.ok(&swap("long")).json["kept"][0]["may_have_late_writes"],
+        true
+    );
+    assert_eq!(keys_in(&dev, contents.as_str().unwrap()), 1_500);
+    dev.refused(6, "conflict", &words("bucket cancel-load default"));
+}

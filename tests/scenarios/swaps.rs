@@ -1,0 +1,258 @@
+//! Bulk loads: swaps and rollbacks, also behind a network partition and across a ring change.
+
+use bytes::Bytes;
+use quorate_sim::story::{
+    Story,
+    admin::{Stage, commit},
+};
+use quorate_wire::{
+    BucketChange, BucketInfo, BucketOptions, Condition, ErrorCode, GetReply, GetRequest, KeysReply,
+    KeysRequest, Request, Response, WriteRequest,
+    bulk_load::{BulkLoad, LoadChange},
+};
+
+use crate::buckets::with_long_timeouts;
+
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+const TIMEOUT_MS: u32 = 5_000;
+
+fn ask(story: &mut Story, node: usize, request: Request) -> Result<Response, ErrorCode> {
+    let response = story.ask(node, request, TIMEOUT_MS).unwrap();
+    if let Response::Error(error) = &response {
+        return Err(error.code);
+    }
+    Ok(response)
+}
+
+fn define(story: &mut Story, change: BucketChange) -> Result<BucketInfo, ErrorCode> {
+    let serial = story.start_bucket(0, change.of("b"));
+    story
+        .hear_bucket(serial)
+        .map_err(|error| error.unwrap().code)
+}
+
+fn change(story: &mut Story, change: LoadChange) -> Result<BucketInfo, ErrorCode> {
+    define(story, BucketChange::Load(change))
+}
+
+fn write(story: &Story, bucket: &str, key: &'static str, value: &'static str) -> WriteRequest {
+    WriteRequest {
+        bucket: bucket.to_owned(),
+        key: key.into(),
+        value: Some(value.into()),
+        op_id: Bytes::copy_from_slice(&u128::from(story.world.now).to_be_bytes()),
+        timeout_ms: TIMEOUT_MS,
+        ..WriteRequest::default()
+    }
+}
+
+fn fill(story: &mut Story, bucket: &str, value: &'static str) -> Result<(), ErrorCode> {
+    for key in KEYS {
+        ask(story, 0, Request::Put(write(story, bucket, key, value)))?;
+    }
+    Ok(())
+}
+
+fn get(
+    story: &mut Story,
+    node: usize,
+    bucket: &str,
+    key: &'static str,
+) -> Result<GetReply, ErrorCode> {
+    let get = GetRequest {
+        bucket: bucket.to_owned(),
+        key: key.into(),
+        timeout_ms: TIMEOUT_MS,
+        ..GetRequest::default()
+    };
+    let Response::Got(got) = ask(story, node, Request::Get(get))? else {
+        panic!("not the answer to a get");
+    };
+    Ok(got)
+}
+
+#[track_caller]
+fn expect_all(story: &mut Story, value: &'static str) {
+    for (node, key) in (0..5).cycle().zip(KEYS) {
+        let siblings = get(story, node, "b", key).unwrap().siblings;
+        let values: Vec<_> = siblings.into_iter().filter_map(|it| it.value).collect();
+        assert_eq!(values, [value]);
+    }
+}
+
+fn list(story: &mut Story, cursor: Bytes, limit: u32) -> KeysReply {
+    let keys = KeysRequest {
+        bucket: "b".to_owned(),
+        cursor,
+        limit,
+        timeout_ms: TIMEOUT_MS,
+        ..KeysRequest::default()
+    };
+    let Response::Keys(page) = ask(story, 1, Request::Keys(keys)).unwrap() else {
+        panic!("not the answer to a listing");
+    };
+    page
+}
+
+fn with_old_contents(seed: u64, spare: usize, n: u8) -> Story {
+    let mut story = with_long_timeouts(seed, spare);
+    let options = BucketOptions {
+        n: Some(n),
+        ..BucketOptions::default()
+    };
+    define(&mut story, BucketChange::Create(options)).unwrap();
+    fill(&mut story, "b", "old").unwrap();
+    story
+}
+
+fn begin(story: &mut Story, source: &str) -> BulkLoad {
+    let begin = LoadChange::Begin {
+        source: source.to_owned(),
+        lease_ms: 20_000,
+    };
+    change(story, begin).unwrap().open_load().unwrap().clone()
+}
+
+fn swap_in(story: &mut Story, value: &'static str) -> BucketInfo {
+    let load = begin(story, value);
+    fill(story, &load.contents, value).unwrap();
+    change(story, LoadChange::Swap(load.ticket)).unwrap()
+}
+
+fn cut_last_node(story: &mut Story, cut: bool) {
+    for other in 0..4 {
+        story.world.network.set_cut(4, other, cut);
+        story.world.network.set_cut(other, 4, cut);
+    }
+    story.wait(20_000);
+}
+
+#[test]
+fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
+    let story = &mut with_old_contents(6_100, 0, 3);
+    let context = get(story, 0, "b", "a").unwrap().context;
+    let load = begin(story, "new");
+    assert!(load.confirmed);
+    fill(story, &load.contents, "new").unwrap();
+    assert_eq!(fill(story, "b", "meanwhile"), Err(ErrorCode::Unavailable));
+    expect_all(story, "old");
+    for _ in 0..2 {
+        change(story, LoadChange::Swap(load.ticket)).unwrap();
+        expect_all(story, "new");
+    }
+    assert_eq!(
+        fill(story, &load.contents, "late"),
+        Err(ErrorCode::UnknownBucket)
+    );
+    let update = WriteRequest {
+        context,
+        condition: Condition::IfMatch,
+        ..write(story, "b", "a", "x")
+    };
+    assert_eq!(
+        ask(story, 0, Request::Put(update)),
+        Err(ErrorCode::Conflict)
+    );
+
+    change(story, LoadChange::Rollback(None)).unwrap();
+    assert_eq!(
+        change(story, LoadChange::Rollback(None)),
+        Err(ErrorCode::Conflict)
+    );
+    expect_all(story, "old");
+    assert_eq!(swap_in(story, "third").kept().len(), 1);
+}
+
+#[test]
+fn a_listing_goes_on_in_the_contents_in_which_it_began() {
+    let story = &mut with_old_contents(6_101, 0, 3);
+    let first = list(story, Bytes::new(), 2);
+    let empty = begin(story, "empty");
+    change(story, LoadChange::Swap(empty.ticket)).unwrap();
+    assert_eq!(list(story, first.cursor.unwrap(), 10).items.len(), 4);
+    assert_eq!(list(story, Bytes::new(), 10).items.len(), 0);
+}
+
+#[test]
+fn a_write_behind_a_partition_outlives_two_swaps() {
+    let mut story = with_old_contents(6_102, 0, 5);
+    cut_last_node(&mut story, true);
+    let old = swap_in(&mut story, "first").kept()[0].contents.clone();
+    let late = WriteRequest {
+        w: Some(1),
+        ..write(&story, "b", "late", "late")
+    };
+    ask(&mut story, 4, Request::Put(late)).unwrap();
+    cut_last_node(&mut story, false);
+    swap_in(&mut story, "second");
+    assert_eq!(swap_in(&mut story, "third").kept().len(), 2);
+    story.world.heal().unwrap();
+    assert_eq!(get(&mut story, 0, &old, "late").unwrap().siblings.len(), 1);
+    change(&mut story, LoadChange::Free(old.clone())).unwrap();
+    assert_eq!(
+        get(&mut story, 0, &old, "late"),
+        Err(ErrorCode::UnknownBucket)
+    );
+}
+
+#[test]
+fn a_load_reaches_every_read_quorum() {
+    let story = &mut with_old_contents(6_103, 0, 5);
+    let options = BucketOptions {
+        r: Some(1),
+        ..BucketOptions::default()
+    };
+    define(story, BucketChange::Set(options)).unwrap();
+    cut_last_node(story, true);
+    let load = begin(story, "new");
+    assert!(fill(story, &load.contents, "new").is_err());
+}
+
+#[test]
+fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
+    let story = &mut with_old_contents(6_104, 0, 3);
+    let [first, again, other] = ["one", "one", "two"].map(|source| begin(story, source));
+    assert_eq!(first.contents, again.contents);
+    assert_ne!(first.contents, other.contents);
+    assert_eq!(
+        fill(story, &first.contents, "one"),
+        Err(ErrorCode::UnknownBucket)
+    );
+    assert_eq!(
+        change(story, LoadChange::Swap(again.ticket)),
+        Err(ErrorCode::Conflict)
+    );
+    expect_all(story, "old");
+}
+
+#[test]
+fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
+    let mut story = with_old_contents(6_105, 0, 3);
+    let load = begin(&mut story, "new");
+    fill(&mut story, &load.contents, "new").unwrap();
+    for _ in 0..2 {
+        story.wait(15_000);
+        change(&mut story, LoadChange::Renew(load.ticket)).unwrap();
+    }
+    story.wait(25_000);
+    expect_all(&mut story, "old");
+    fill(&mut story, "b", "again").unwrap();
+    story.end();
+}
+
+#[test]
+fn hidden_contents_move_with_the_ring() {
+    let mut story = with_old_contents(6_106, 2, 1);
+    let old = swap_in(&mut story, "first").kept()[0].contents.clone();
+    let load = begin(&mut story, "second");
+    fill(&mut story, &load.contents, "second").unwrap();
+    let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Join, 6), (Stage::Leave, 4)]);
+    story.ring(0, commit(&digest)).unwrap();
+    story.wait_until_settled();
+    for key in KEYS {
+        assert_eq!(get(&mut story, 0, &old, key).unwrap().siblings.len(), 1);
+    }
+    change(&mut story, LoadChange::Swap(load.ticket)).unwrap();
+    expect_all(&mut story, "second");
+    story.end();
+}

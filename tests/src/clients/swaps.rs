@@ -1,0 +1,194 @@
+//! Bulk loads of one bucket, with its readers and writers. `oracle::swaps` checks the answers.
+//!
+//! Each load writes the name of its contents to all of [`KEYS`]. Loads are also resumed, replaced, cancelled
+//! and abandoned.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_wire::{
+    BucketChange, BucketOptions, GetRequest, KeysRequest, Mode, Request, Response, WriteRequest,
+    bulk_load::{BulkLoad, LoadChange},
+};
+
+use crate::{
+    clients::{callers::Callers, workload::Call},
+    options::Options,
+    oracle::{
+        CheckResult,
+        swaps::{BUCKET, CLIENTS_KEY, KEYS, Swaps},
+    },
+    world::{Event, World, rng::Rng},
+};
+
+const SECOND: u64 = 1_000_000_000;
+/// The mean time between two requests, in nanoseconds.
+const INTERVAL: u64 = 50_000_000;
+const TIMEOUT_MS: u32 = 2_000;
+const LEASE_MS: u32 = 5_000;
+
+/// The owner of the loads, and the clients of their bucket.
+#[derive(Debug)]
+pub(crate) struct SwapClients {
+    rng: Rng,
+    callers: Callers,
+    is_on: bool,
+    load: Option<BulkLoad>,
+    /// The acknowledged writes of loads, as contents and key.
+    loaded: BTreeSet<(String, Bytes)>,
+    /// The owner sends no change before this time.
+    next_change: u64,
+    pub(crate) oracle: Swaps,
+}
+
+impl SwapClients {
+    pub(crate) fn new(options: &Options) -> Self {
+        let mut rng = Rng::new(options.seed, 0x5a9b);
+        Self {
+            is_on: options.bucket_interval.is_some() && rng.chance(600_000),
+            rng,
+            callers: Callers::new(options, 0x5a9c),
+            load: None,
+            loaded: BTreeSet::new(),
+            next_change: 0,
+            oracle: Swaps::default(),
+        }
+    }
+
+    /// Lets the owner learn from an answer.
+    pub(crate) fn heard(&mut self, request: &Request, response: &Response) {
+        if let (Request::Put(write), Response::Written(_)) = (request, response) {
+            self.loaded
+                .insert((write.bucket.clone(), write.key.clone()));
+        } else if let Response::Bucket(info) = response {
+            self.load = info.open_load().cloned();
+        }
+    }
+
+    /// Returns a key that the load has yet to write, with the name of its contents.
+    fn missing(&self) -> Option<(String, &'static str)> {
+        let contents = &self.load.as_ref()?.contents;
+        let is_missing =
+            |key: &&'static str| !self.loaded.contains(&(contents.clone(), Bytes::from(*key)));
+        Some((contents.clone(), KEYS.into_iter().find(is_missing)?))
+    }
+
+    fn change(&mut self) -> BucketChange {
+        let Some(info) = self.oracle.bucket() else {
+            return BucketChange::Create(BucketOptions {
+                mode: Some(Mode::Lww),
+                sloppy: Some(false),
+                r: Some(*self.rng.pick(&[1, 2, 2])),
+                w: Some(1),
+                ..BucketOptions::default()
+            });
+        };
+        let oldest = info.kept().last().map(|kept| kept.contents.clone());
+        let is_complete = self.missing().is_none();
+        let ticket = self.load.as_ref().map(|load| load.ticket);
+        BucketChange::Load(match (self.rng.index(10), ticket, oldest) {
+            (0, _, Some(oldest)) => {
+                self.oracle.freed.insert(oldest.clone());
+                LoadChange::Free(oldest)
+            }
+            (1, Some(ticket), _) => LoadChange::Cancel(ticket),
+            (1, None, to @ Some(_)) => LoadChange::Rollback(to),
+            (2 | 3, None, Some(_)) => LoadChange::Rollback(None),
+            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(ticket),
+            (4.., Some(ticket), _) => LoadChange::Renew(ticket),
+            _ => LoadChange::Begin {
+                source: self.rng.index(2).to_string(),
+                lease_ms: LEASE_MS,
+            },
+        })
+    }
+}
+
+fn get(key: &'static str) -> Request {
+    Request::Get(GetRequest {
+        bucket: BUCKET.to_owned(),
+        key: key.into(),
+        timeout_ms: TIMEOUT_MS,
+        ..GetRequest::default()
+    })
+}
+
+impl World {
+    /// Sends a request, and schedules the next one.
+    pub(crate) fn swap_some(&mut self) {
+        let swaps = &mut self.swaps;
+        if !self.faulty || !swaps.is_on {
+            return;
+        }
+        self.queue
+            .plan(self.now + 1 + swaps.rng.exponential(INTERVAL), Event::Swap);
+        let request = match (swaps.rng.index(6), swaps.missing()) {
+            _ if swaps.next_change <= self.now => {
+                swaps.next_change = self.now + SECOND / 4 + swaps.rng.exponential(SECOND);
+                swaps.change().of(BUCKET).within(TIMEOUT_MS)
+            }
+            (0..=2, Some((contents, key))) => self.put_for_swaps(contents, key),
+            (3, _) => self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY),
+            (4, _) => Request::Keys(KeysRequest {
+                bucket: BUCKET.to_owned(),
+                limit: 10,
+                timeout_ms: TIMEOUT_MS,
+                ..KeysRequest::default()
+            }),
+            _ => get(KEYS[swaps.rng.index(KEYS.len())]),
+        };
+        self.send_for_swaps(request);
+    }
+
+    /// Checks that an open load ends by itself after the faults, and that the bucket then serves again.
+    pub(crate) fn abandon_last_load(&mut self) -> CheckResult {
+        self.swaps.oracle.expect_service();
+        let limit = self.now + 60 * SECOND;
+        while self.broken.is_none()
+            && let Err(broken) = self.swaps.oracle.check_service(self.now)
+        {
+            if limit < self.now {
+                return Err(broken);
+            }
+            let put = self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY);
+            for request in KEYS.map(get).into_iter().chain([put]) {
+                self.send_for_swaps(request);
+                self.run_until(self.now + SECOND / 2);
+            }
+            self.run_until(self.now + 3 * SECOND);
+        }
+        Ok(())
+    }
+
+    fn put_for_swaps(&mut self, bucket: String, key: &'static str) -> Request {
+        let mut write = WriteRequest {
+            value: Some(bucket.clone().into()),
+            bucket,
+            key: key.into(),
+            timeout_ms: TIMEOUT_MS,
+            ..WriteRequest::default()
+        };
+        let id = self
+            .swaps
+            .callers
+            .begin(0, self.now, self.options.wall_shift_ms);
+        id.mark(&mut write, false);
+        Request::Put(write)
+    }
+
+    fn send_for_swaps(&mut self, request: Request) {
+        let target = self.swaps.rng.index(self.processes.len());
+        let Some(node) = &self.processes[target].machine else {
+            return;
+        };
+        let call = Call::Swap(
+            node.view().config().epoch.get(),
+            self.rings.newest().epoch.get(),
+        );
+        let client = self.options.workload.clients;
+        let attempt = self
+            .workload
+            .attempt(client, target, 3 * SECOND, call, request);
+        self.send_request(attempt);
+    }
+}

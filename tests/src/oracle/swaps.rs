@@ -1,0 +1,196 @@
+//! Bulk loads: nobody sees a half-loaded bucket, and no write is dropped without a trace.
+//!
+//! A read finds all keys of contents that were served, and not older ones than its node knows. Contents
+//! that a swap may delete take no write. No other contents vanish, unless an operator frees them. A swap
+//! causes no error that clients would not retry, and an abandoned load ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::{
+    cluster::buckets::{Bucket, Catalogue},
+    model::versions::ContextKey,
+    storage::RecordKey,
+};
+use quorate_ring::{ClusterConfig, Token};
+use quorate_wire::{
+    BucketInfo, ErrorCode, Request, Response,
+    bulk_load::{KeptContents, contents_name},
+};
+
+use super::{Broken, CheckResult, excuses::excuse_if};
+use crate::{
+    process::{CLUSTER, CONTEXT_SECRET},
+    world::{World, layout::TOKEN_SEED},
+};
+
+/// The bucket that is loaded.
+pub(crate) const BUCKET: &str = "loaded";
+/// The keys that each load writes.
+pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
+/// The key that ordinary clients write.
+pub(crate) const CLIENTS_KEY: &str = "w";
+const PROMISE: &str = "bulk load";
+
+/// The history of the bucket.
+#[derive(Debug, Default)]
+pub(crate) struct Swaps {
+    by_epoch: BTreeMap<u64, Bucket>,
+    /// The contents that the operator has asked to free.
+    pub(crate) freed: BTreeSet<String>,
+    /// True once a node has lost its data directory, and with it records and its configuration.
+    pub(crate) has_lost_data: bool,
+    /// The number of swaps and rollbacks.
+    pub(crate) count: u64,
+    has_read: bool,
+    has_written: bool,
+}
+
+fn served(bucket: &Bucket) -> String {
+    contents_name(BUCKET, bucket.id.0)
+}
+
+/// True if a write to these contents would stay until an operator knows of it.
+fn keeps_writes(bucket: &Bucket, contents: &str) -> bool {
+    let is_marked = |kept: &KeptContents| kept.contents == contents && kept.may_have_late_writes;
+    (served(bucket) == contents && bucket.info.open_load().is_none_or(|load| !load.confirmed))
+        || bucket.info.kept().iter().any(is_marked)
+}
+
+impl Swaps {
+    /// Returns the bucket in the newest configuration.
+    pub(crate) fn bucket(&self) -> Option<&BucketInfo> {
+        Some(&self.by_epoch.last_key_value()?.1.info)
+    }
+
+    /// Checks the newest configuration.
+    pub(crate) fn adopted(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
+        let catalogue = Catalogue::from_bytes(&config.buckets).ok();
+        let Some((bucket, catalogue)) =
+            catalogue.and_then(|all| Some((all.find(BUCKET).ok()?, all)))
+        else {
+            return Ok(());
+        };
+        if let Some((_, before)) = self.by_epoch.last_key_value() {
+            self.count += u64::from(before.id != bucket.id);
+            let marked = before
+                .info
+                .kept()
+                .iter()
+                .filter(|kept| kept.may_have_late_writes);
+            for contents in marked
+                .map(|kept| kept.contents.clone())
+                .chain([served(before)])
+            {
+                if catalogue.find(&contents).is_err() && !self.freed.contains(&contents) {
+                    return Err(Broken::new(
+                        PROMISE,
+                        at,
+                        format!("nobody has freed {contents}"),
+                    ));
+                }
+            }
+        }
+        self.by_epoch.insert(config.epoch.get(), bucket);
+        Ok(())
+    }
+
+    /// Forgets the successes so far.
+    pub(crate) const fn expect_service(&mut self) {
+        (self.has_read, self.has_written) = (false, false);
+    }
+
+    /// Checks that no load is open, and that a read and a write have succeeded.
+    pub(crate) fn check_service(&self, at: u64) -> CheckResult {
+        match self.bucket() {
+            Some(info) if info.open_load().is_some() || !self.has_read || !self.has_written => {
+                Err(Broken::new(
+                    PROMISE,
+                    at,
+                    format!("{info:?} does not serve after the faults"),
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn since(&self, epoch: u64) -> impl Iterator<Item = &Bucket> {
+        self.by_epoch.range(epoch..).map(|(_, bucket)| bucket)
+    }
+
+    /// True if the contents from before the first load were served in `epoch` or later.
+    fn may_be_empty(&self, epoch: u64) -> bool {
+        let first = self.since(0).next().map(|bucket| bucket.id);
+        self.since(epoch).any(|bucket| Some(bucket.id) == first)
+    }
+
+    /// True if a write that was sent in `epoch`, and answered with `context`, leaves a trace.
+    fn is_traced(&self, epoch: u64, context: &[u8]) -> bool {
+        let token = Token::of(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
+        let has_answered = |bucket: &&Bucket| {
+            let key = RecordKey::new(token, bucket.id, CLIENTS_KEY.into());
+            ContextKey::new(CONTEXT_SECRET)
+                .open(CLUSTER, &key, context)
+                .is_ok()
+        };
+        self.since(0)
+            .find(has_answered)
+            .map(served)
+            .is_some_and(|contents| {
+                self.freed.contains(&contents)
+                    || self
+                        .since(epoch)
+                        .any(|bucket| keeps_writes(bucket, &contents))
+            })
+    }
+}
+
+impl World {
+    /// Checks the answer to a request that was sent in the epoch `newest`, to a node in the epoch `known`.
+    pub(crate) fn check_swap(
+        &mut self,
+        known: u64,
+        newest: u64,
+        request: &Request,
+        response: &Response,
+    ) -> CheckResult {
+        self.swaps.heard(request, response);
+        let oracle = &mut self.swaps.oracle;
+        let is_right = match (request, response) {
+            (_, Response::Got(got)) => {
+                oracle.has_read = true;
+                match got
+                    .siblings
+                    .first()
+                    .and_then(|sibling| sibling.value.as_ref())
+                {
+                    Some(value) => oracle.since(known).any(|bucket| *value == served(bucket)),
+                    None => oracle.may_be_empty(known),
+                }
+            }
+            (_, Response::Keys(page)) if page.cursor.is_none() => {
+                let loaded = page
+                    .items
+                    .iter()
+                    .filter(|item| item.key != CLIENTS_KEY)
+                    .count();
+                loaded == KEYS.len() || (loaded == 0 && oracle.may_be_empty(known))
+            }
+            (Request::Put(write), Response::Written(reply)) if write.bucket == BUCKET => {
+                oracle.has_written = true;
+                oracle.is_traced(newest, &reply.context)
+            }
+            (Request::Get(_) | Request::Keys(_), Response::Error(error)) => {
+                matches!(error.code, ErrorCode::Unavailable | ErrorCode::Overloaded)
+                    || !oracle.by_epoch.contains_key(&known)
+            }
+            _ => true,
+        };
+        let is_harmed = oracle.has_lost_data || !self.node_loss.dead.is_empty();
+        if is_right || excuse_if(is_harmed, PROMISE, "a node has lost its data") {
+            return Ok(());
+        }
+        let detail =
+            format!("{request:?}, sent in epoch {newest} to a node in {known}, got {response:?}");
+        Err(Broken::new(PROMISE, self.now, detail))
+    }
+}
