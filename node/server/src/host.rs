@@ -74,7 +74,7 @@ use crate::{
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
 const GROUPS_MAX: usize = 16;
-/// The maximum number of completed disk reads that are passed to the node's state machine at once.
+/// The maximum number of groups of disk reads that are passed to the node's state machine at once.
 const READS_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
@@ -562,10 +562,15 @@ impl Host {
     }
 
     /// Passes the results of reads and scans to the node.
-    pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<ReadResult>) {
+    pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<Vec<ReadResult>>) {
         let mut batch = Vec::with_capacity(READS_MAX);
         while results.recv_many(&mut batch, READS_MAX).await != 0 {
-            self.on_store_completions(batch.drain(..).map(|(completion, _memory)| completion));
+            self.on_store_completions(
+                batch
+                    .drain(..)
+                    .flatten()
+                    .map(|(completion, _memory)| completion),
+            );
             // A long scan can deliver results without a break for minutes, so let the thread's other
             // tasks run.
             tokio::task::yield_now().await;

@@ -599,7 +599,8 @@ impl Fixture {
         self.read(Table::Objects, &self.record_key(key).store_key())
     }
 
-    fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+    /// Returns a value of the simulated disk. A record comes with its pieces.
+    pub(crate) fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         let get = |table, key: &[u8]| self.disk.get(&(table, key.to_vec().into())).cloned();
         let value = get(table, key)?;
         if table != Table::Objects {

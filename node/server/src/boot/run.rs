@@ -201,7 +201,7 @@ struct Server {
     me: NodeId,
     record: MembershipFile,
     store: StoreThread,
-    reads: mpsc::Receiver<ReadResult>,
+    reads: mpsc::Receiver<Vec<ReadResult>>,
 }
 
 /// The tasks of the HTTP port. They end before the others, because they owe their clients answers.

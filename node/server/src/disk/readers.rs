@@ -6,13 +6,15 @@
 //!
 //! Most reads take microseconds, because the operating system has their block. Waking a thread for each
 //! would cost more than the read. So one thread works through the queue while reads are fast, and each
-//! read gets a thread of its own while they are slow.
+//! read gets a thread of its own while they are slow. The results of fast reads go to the node in groups, so
+//! that the keys of a batch stay together.
 //!
 //! The size of a record is known only when it has been read. So a pool expects records as large as the
 //! largest recent one, and runs only as many reads at once as fit into the memory for reads.
 
 use std::{
     collections::VecDeque,
+    mem,
     sync::{Arc, Condvar, Mutex, MutexGuard},
     thread,
     time::{Duration, Instant},
@@ -37,8 +39,10 @@ const SLOW: Duration = Duration::from_micros(50);
 const BLOCKED: Duration = Duration::from_micros(500);
 /// The moving average of read durations covers about this many reads.
 const SAMPLES: u32 = 32;
-/// The maximum number of finished reads that may wait for the node to take their results.
+/// The maximum number of groups of results that may wait for the node.
 const RESULTS_MAX: usize = 64;
+/// The most results in a group.
+const GROUP_MAX: usize = 128;
 /// A read holds its record twice: in the store's block, and as the result.
 const READ_COPIES: usize = 2;
 /// A scan holds one record of each file that it merges.
@@ -63,7 +67,7 @@ impl Readers {
     pub(crate) fn new(
         memory: &Arc<BytePool>,
         read: impl Fn(Command) -> Completion + Send + Sync + 'static,
-    ) -> (Self, mpsc::Receiver<ReadResult>) {
+    ) -> (Self, mpsc::Receiver<Vec<ReadResult>>) {
         let (results, received) = mpsc::channel(RESULTS_MAX);
         let read: Arc<ReadFn> = Arc::new(read);
         let pool = |threads_max, copies| {
@@ -115,11 +119,13 @@ struct Pool {
     copies: usize,
     memory: Arc<BytePool>,
     read: Arc<ReadFn>,
-    results: mpsc::Sender<ReadResult>,
+    results: mpsc::Sender<Vec<ReadResult>>,
 }
 
 struct PoolState {
     queue: VecDeque<Command>,
+    /// The results that wait for the rest of their group.
+    finished: Vec<ReadResult>,
     threads: usize,
     /// The number of reader threads that are working, or have been woken to work.
     awake: usize,
@@ -138,6 +144,7 @@ impl PoolState {
     fn new() -> Self {
         Self {
             queue: VecDeque::new(),
+            finished: Vec::new(),
             threads: 0,
             awake: 0,
             waking: 0,
@@ -177,6 +184,13 @@ impl Pool {
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
         let mut state = self.state();
         state.queue.extend(commands);
+        // A group does not wait for a read that hangs.
+        if !state.finished.is_empty()
+            && state.begun.elapsed() > BLOCKED
+            && let Ok(room) = self.results.try_reserve()
+        {
+            room.send(mem::take(&mut state.finished));
+        }
         let spare = self.threads_allowed(&state).saturating_sub(state.awake);
         let count = state.extra_threads_needed().min(spare);
         state.awake += count;
@@ -218,7 +232,7 @@ impl Pool {
                 return;
             }
             state.waking -= 1;
-            while state.awake <= self.threads_allowed(&state)
+            while (!state.finished.is_empty() || state.awake <= self.threads_allowed(&state))
                 && let Some(command) = state.queue.pop_front()
             {
                 let begun = Instant::now();
@@ -228,13 +242,22 @@ impl Pool {
                 let took = (begun.elapsed() / point_reads(&completion)).min(BLOCKED);
                 let (bytes, largest) = record_sizes(&completion);
                 let result = (completion, self.memory.charge(bytes));
-                if self.results.blocking_send(result).is_err() {
+                state = self.state();
+                state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
+                state.largest = largest.max(state.largest - state.largest / SIZE_DECAY);
+                state.finished.push(result);
+                let goes_on =
+                    !state.queue.is_empty() && state.awake <= self.threads_allowed(&state);
+                if goes_on && took.max(state.mean) <= SLOW && state.finished.len() < GROUP_MAX {
+                    continue;
+                }
+                let group = mem::take(&mut state.finished);
+                drop(state);
+                if self.results.blocking_send(group).is_err() {
                     // The receiver of the results is gone, so the node is stopping.
                     return;
                 }
                 state = self.state();
-                state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
-                state.largest = largest.max(state.largest - state.largest / SIZE_DECAY);
             }
             state.awake -= 1;
         }
@@ -296,7 +319,7 @@ mod tests {
         record: Option<Bytes>,
     }
 
-    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<ReadResult>) {
+    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<Vec<ReadResult>>) {
         let disk = disk.clone();
         Readers::new(&BytePool::new(MEMORY), move |command| {
             let ticket = command.ticket();
@@ -329,18 +352,29 @@ mod tests {
 
     fn completed(
         readers: &Readers,
-        results: &mut mpsc::Receiver<ReadResult>,
+        results: &mut mpsc::Receiver<Vec<ReadResult>>,
         count: usize,
     ) -> Vec<u64> {
         let mut tickets = Vec::new();
         drive(readers, || {
             tickets.extend(
-                std::iter::from_fn(|| results.try_recv().ok()).map(|(done, _)| done.ticket().0),
+                std::iter::from_fn(|| results.try_recv().ok())
+                    .flatten()
+                    .map(|(done, _)| done.ticket().0),
             );
             tickets.len() >= count
         });
         tickets.sort_unstable();
         tickets
+    }
+
+    #[test]
+    fn a_read_that_hangs_keeps_no_earlier_result_back() {
+        let disk = Arc::default();
+        let (readers, mut results) = readers(&disk);
+        let _gate = disk.gate.write();
+        readers.submit(reads(HANGING - 50..HANGING + 1, false));
+        assert_eq!(completed(&readers, &mut results, 50).len(), 50);
     }
 
     #[test]

@@ -124,7 +124,8 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
 
 /// Returns the number of siblings of each stored record.
 fn siblings(fixture: &Fixture) -> Vec<usize> {
-    let count = |(key, bytes): (Bytes, Bytes)| {
+    let count = |(key, _): (Bytes, Bytes)| {
+        let bytes = fixture.read(Table::Objects, &key).unwrap();
         let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
         record.version_set.siblings().count()
     };
