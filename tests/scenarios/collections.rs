@@ -290,3 +290,36 @@ fn one_missing_item_is_repaired_without_listing_its_collection() {
     assert!((0..5).any(|node| story.has_reached(node, Mark::LeafWalked)));
     story.end();
 }
+
+#[test]
+fn a_missed_write_is_repaired_without_reading_its_collection_also_after_a_restart() {
+    const MANY: u32 = 8_000;
+    let mut options = Options::calm(9);
+    options.workload.keys = MANY as usize;
+    options.data.collections = 1;
+    options.limits.chunk_records = CHUNK;
+    options.trees.audit_pause = Duration::from_hours(1_000);
+    let mut story = Story::with(options);
+    let owners = [0, 1, 2].map(|position| story.owner(0, position));
+    for item in 3..MANY {
+        story.put(owners[0], item, None);
+    }
+    story.wait(30_000);
+    let read = |story: &Story| owners.map(|node| story.world.processes[node].disk.values_read);
+    for (item, at) in (0..).zip(0..3) {
+        story.world.crash(owners[at], None);
+        story.put(owners[(at + 1) % 3], item, None);
+        story.wait(20_000);
+        let before = read(&story);
+        story.world.start(owners[at]);
+        story.wait(30_000);
+        assert!(story.world.stored(owners[at], item).is_some());
+        for (after, before) in read(&story).into_iter().zip(before) {
+            assert!(
+                after - before < MANY as usize / 3,
+                "{} reads",
+                after - before
+            );
+        }
+    }
+}

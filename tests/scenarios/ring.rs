@@ -534,3 +534,30 @@ fn a_join_ends_although_the_store_refuses_most_of_each_page() {
     story.wait_until_settled();
     story.end();
 }
+
+#[test]
+fn the_trees_follow_the_size_of_the_ring_and_still_repair() {
+    let mut options = Options::calm(12);
+    options.spare = 2;
+    options.workload.keys = KEYS as usize;
+    options.limits.tree_deepens_at = [6, 7];
+    let mut story = Story::with(options);
+    for change in [
+        (Stage::Join, 5),
+        (Stage::Join, 6),
+        (Stage::Leave, 6),
+        (Stage::Leave, 5),
+    ] {
+        let digest = story.stage(0, &[change]);
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        while !story.is_settled() {
+            use_all(&mut story, &[0, 1, 2]);
+        }
+        story.wait(10_000);
+        let victim = story.owner(0, 1);
+        assert!(story.world.lose(victim, 0));
+        story.wait(30_000);
+        assert!(story.world.stored(victim, 0).is_some());
+    }
+    story.end();
+}

@@ -477,7 +477,8 @@ impl Replica {
         let mut callers = SmallVec::new();
         let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
-            entry.skips_cache |= matches!(caller, Caller::Item(..) | Caller::Due(_));
+            entry.skips_cache |=
+                matches!(caller, Caller::Item(..) | Caller::Due(_) | Caller::Tree(_));
             if location.is_hint()
                 && let Some(limit) = self.hints.refusing_limit(&job)
             {

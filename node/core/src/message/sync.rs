@@ -16,7 +16,7 @@ use crate::{
 /// Maximum number of chunks in one request.
 pub const ASK_CHUNKS_MAX: usize = 64;
 
-/// How much one request of a comparison may carry. A comparison has one open request.
+/// How much one request of a comparison may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchLimits {
     /// Merkle subtrees in one `Ask`.
@@ -25,10 +25,6 @@ pub struct BatchLimits {
     pub leaves: usize,
     /// Keys in one listing of leaves, in chunks.
     pub chunks_listed: usize,
-    /// Merkle leaves that one scan of the store may cover.
-    pub leaves_scanned: usize,
-    /// Records that are read at once to fill a batch.
-    pub records_read: usize,
     /// Keys in one batch of records.
     pub batch_keys: usize,
     /// The size at which a batch of records is closed, in bytes.
@@ -39,11 +35,9 @@ impl BatchLimits {
     /// Within a site: small, so that clients hardly notice a comparison.
     pub const NEAR: Self = Self {
         branches: 64,
-        leaves: 32,
+        leaves: 256,
         chunks_listed: 1,
-        leaves_scanned: 1,
-        records_read: 1,
-        batch_keys: 64,
+        batch_keys: 256,
         batch_bytes: 512 << 10,
     };
     /// Between sites: large, because each request costs a long round trip.
@@ -51,8 +45,6 @@ impl BatchLimits {
         branches: 1_024,
         leaves: 2_048,
         chunks_listed: 16,
-        leaves_scanned: 256,
-        records_read: 64,
         batch_keys: 2_048,
         batch_bytes: 2 << 20,
     };

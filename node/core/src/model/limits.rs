@@ -58,7 +58,8 @@ pub struct Limits {
     pub query_step_max: usize,
     /// Pages that this node reads at once for queries (`queries`), and for feeds (`log_reads`).
     pub queries_max: usize,
-    /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks.
+    /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks. It is
+    /// also the mean length of the sections of a collection.
     pub chunk_records: usize,
     /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
     /// replicas, the default gives each node between 2^16 and 2^20 leaves.

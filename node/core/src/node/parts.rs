@@ -106,6 +106,7 @@ impl Parts {
     pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
         let tables: [&mut dyn Derived; _] = [
             &mut self.sync.forest,
+            &mut self.sync.sections,
             &mut self.indexes,
             &mut self.logs,
             &mut self.due,

@@ -121,7 +121,7 @@ impl MaintenanceSchedule {
 /// All derived tables of a node, borrowed for one event.
 pub(crate) struct DerivedTables<'a> {
     /// The order must be the same for each event.
-    pub(crate) tables: SmallVec<[&'a mut dyn Derived; 4]>,
+    pub(crate) tables: SmallVec<[&'a mut dyn Derived; 8]>,
     pub(crate) schedule: &'a mut MaintenanceSchedule,
 }
 

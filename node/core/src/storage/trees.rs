@@ -4,6 +4,8 @@
 //! leaf u32 -> sums: (placement id, sum u64), ascending    the leaf has no entry if it has no records
 //! leaf u32 -> nothing                             the sums are unknown: read the records
 //! 0 u8     -> version 2 | check u64 | buckets: (id u64), ascending
+//! 255 u8 | store key -> sum u64 | name            a section of a collection, after the item with this name
+//! 255 u8 | store key -> nothing                   its sum is unknown
 //! ```
 //!
 //! The seal declares that the entries match the records. Without a seal, the entries are ignored. The
@@ -12,10 +14,12 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
 
-use super::{SEAL_KEY, Table, Write};
+use super::{RecordKey, SEAL_KEY, Table, Write};
 
 const VERSION: u8 = 2;
 const SUM_BYTES: usize = 9;
+/// The prefix of the rows of sections. They follow those of all leaves.
+pub(crate) const SECTIONS_START: &[u8] = &[u8::MAX];
 
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
@@ -97,6 +101,40 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
     Some(TreeItem::Leaf(leaf, sums))
 }
 
+fn section_key(end: &RecordKey) -> Bytes {
+    [SECTIONS_START, &end.store_key()[..]].concat().into()
+}
+
+/// Returns the write that stores a section, with the boundary before it and its sum if that is `known`.
+pub(crate) fn put_section(end: &RecordKey, known: Option<(&RecordKey, u64)>) -> Write {
+    let value = known.map(|(start, sum)| [&sum.to_le_bytes()[..], &start.key[..]].concat());
+    Write::Put {
+        table: Table::Trees,
+        key: section_key(end),
+        value: value.unwrap_or_default().into(),
+    }
+}
+
+pub(crate) fn delete_section(end: &RecordKey) -> Write {
+    Write::Delete {
+        table: Table::Trees,
+        key: section_key(end),
+    }
+}
+
+/// Reverses [`put_section`], but returns only the name of the earlier boundary.
+pub(crate) fn parse_section(
+    key: &Bytes,
+    value: &Bytes,
+) -> Option<(RecordKey, Option<(Bytes, u64)>)> {
+    let end = RecordKey::parse(&key.slice_ref(key.strip_prefix(SECTIONS_START)?))?;
+    let known = value.split_first_chunk();
+    Some((
+        end,
+        known.map(|(sum, start)| (value.slice_ref(start), u64::from_le_bytes(*sum))),
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,6 +164,22 @@ mod tests {
         assert_eq!(
             parse(&key, &value),
             Some(TreeItem::Seal(7, vec![(9, Placement::new(3))]))
+        );
+    }
+
+    #[test]
+    fn a_section_has_these_bytes() {
+        let [start, end] =
+            ["a", "b"].map(|name| RecordKey::new(1, crate::storage::BucketId(2), name.into()));
+        let (key, value) = stored(put_section(&end, Some((&start, 3))));
+        assert_eq!(
+            key[..],
+            [255, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, b'b']
+        );
+        assert_eq!(value[..], [3, 0, 0, 0, 0, 0, 0, 0, b'a']);
+        assert_eq!(
+            parse_section(&key, &value),
+            Some((end, Some((start.key, 3))))
         );
     }
 

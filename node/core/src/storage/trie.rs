@@ -9,7 +9,7 @@
 //! The trie is sparse: a block of 256 leaves exists only if it has records. Not decided here: what
 //! is hashed, and how the trie is kept in step with the store (`sync::merkle`).
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 use quorate_ring::Member;
@@ -80,6 +80,13 @@ impl Depth {
     #[must_use]
     pub fn first_token(self, leaf: u32) -> Option<u64> {
         (leaf < self.leaves()).then(|| u64::from(leaf) << (64 - self.0))
+    }
+
+    /// Returns the tokens of a span that is not empty.
+    #[must_use]
+    pub fn tokens(self, span: Span) -> RangeInclusive<u64> {
+        let last = self.first_token(span.end).map_or(u64::MAX, |end| end - 1);
+        self.first_token(span.first).unwrap_or(u64::MAX)..=last
     }
 
     /// Returns the lowest store key in a leaf; an empty one past the last leaf.

@@ -11,6 +11,9 @@
 
 mod answer;
 mod layout;
+mod merger;
+mod mover;
+mod question;
 mod reports;
 mod session;
 mod trees;
@@ -33,7 +36,7 @@ use self::{
 };
 use super::{
     drops::{DROP_TASK, Drops},
-    merkle::{forest::Forest, leaves::Wanted},
+    merkle::{forest::Forest, leaves::Wanted, sections::Sections},
     scrub::{REREAD_TASK, Scrub},
 };
 use crate::{
@@ -45,7 +48,7 @@ use crate::{
         maintenance::ScrubProgress,
         sync::{AskRoots, BatchLimits, KeyRange, TreeMessage, TreeReadiness},
     },
-    replica::{Done, Refusal},
+    replica::{Done, Refusal, hash::Hasher},
     runtime::{context::Cx, governor::Work, resend::Resend},
     storage::{RecordKey, ScanResult, Ticket},
 };
@@ -83,6 +86,7 @@ struct Pair {
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
     pub(crate) forest: Forest,
+    pub(crate) sections: Sections,
     layout: Layout,
     pairs: BTreeMap<PairKey, Pair>,
     sessions: BTreeMap<u64, Session>,
@@ -113,6 +117,10 @@ impl AntiEntropy {
         forest.move_audit_to(scrub.next_token());
         Self {
             forest,
+            sections: Sections::new(
+                Hasher::new(&cluster.context_key, cluster.me),
+                cluster.limits.chunk_records,
+            ),
             layout: Layout::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -265,6 +273,7 @@ impl AntiEntropy {
         };
         let mut trees = Trees {
             forest: &mut self.forest,
+            sections: &self.sections,
             layout: &self.layout,
         };
         let mut outcome = if session.depth == trees.forest.depth() {
@@ -343,6 +352,14 @@ impl AntiEntropy {
 
     /// Starts answering a peer's request that needs the store or the replica.
     fn start_answer(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
+        if self
+            .answers
+            .values()
+            .any(|answer| (answer.from, answer.rpc) == (from, id))
+        {
+            // The peer has repeated a request that a slow disk still works on.
+            return;
+        }
         if self.answers.len() >= ANSWERS_MAX {
             cx.out.event(Event::Refused {
                 limit: Limit::TreeAnswers,
@@ -352,6 +369,7 @@ impl AntiEntropy {
         let task = self.new_task_id();
         let trees = Trees {
             forest: &mut self.forest,
+            sections: &self.sections,
             layout: &self.layout,
         };
         let answer = match question {
@@ -393,16 +411,10 @@ impl AntiEntropy {
                     wanted,
                 )
             }
-            TreeMessage::Pull { record_keys } => Some(PendingAnswer::start_pull_reads(
-                cx,
-                from,
-                id,
-                task,
-                record_keys,
-            )),
-            TreeMessage::Push { records } => Some(PendingAnswer::start_push_merges(
-                cx, from, id, task, records,
-            )),
+            TreeMessage::Pull { record_keys } => {
+                Some(PendingAnswer::for_pull(cx, from, id, record_keys))
+            }
+            TreeMessage::Push { records } => Some(PendingAnswer::for_push(from, id, records)),
             TreeMessage::Ask { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
@@ -415,15 +427,15 @@ impl AntiEntropy {
         };
         if let Some(answer) = answer {
             self.answers.insert(task, answer);
-            self.send_answer_if_done(cx, task);
+            self.advance_answer(cx, task);
         }
     }
 
-    fn send_answer_if_done(&mut self, cx: &mut Cx<'_>, task: u64) {
+    fn advance_answer(&mut self, cx: &mut Cx<'_>, task: u64) {
         if self
             .answers
-            .get(&task)
-            .is_some_and(PendingAnswer::is_finished)
+            .get_mut(&task)
+            .is_some_and(|answer| answer.advance(cx, task))
             && let Some(answer) = self.answers.remove(&task)
         {
             let to = answer.from;
@@ -461,6 +473,7 @@ impl AntiEntropy {
         };
         let trees = Trees {
             forest: &mut self.forest,
+            sections: &self.sections,
             layout: &self.layout,
         };
         let body = if readiness == TreeReadiness::Ready {
@@ -506,6 +519,9 @@ impl AntiEntropy {
         self.scrub.reread_damaged(cx, recovering);
         for (key, held) in &progress.records {
             due.audit_record(cx, key, held);
+        }
+        if let Some(span) = progress.distrusted {
+            self.sections.distrust(self.forest.depth().tokens(span));
         }
         if progress.corrected > 0 {
             let leaves = progress.corrected;
@@ -572,7 +588,7 @@ impl AntiEntropy {
                 let found = self.sessions.values().find(|s| s.expects_reply(from, id));
                 if let Some(session) = found.map(Session::id) {
                     self.with_session(cx, session, |session, cx, trees| {
-                        session.on_reply(cx, trees, message)
+                        session.on_reply(cx, trees, id, message)
                     });
                 }
             }
@@ -606,10 +622,10 @@ impl AntiEntropy {
         let gc_epoch = cx.replica.gc_epoch(record_key.token);
         if let Some(answer) = self.answers.get_mut(&task) {
             answer.on_job_done(record_key, done, gc_epoch);
-            self.send_answer_if_done(cx, task);
+            self.advance_answer(cx, task);
         } else {
             self.with_session(cx, task, |session, _, _| {
-                session.on_job_done(record_key, done, gc_epoch);
+                session.on_job_done(record_key, &done, gc_epoch);
                 SessionStatus::Going
             });
         }
@@ -635,6 +651,7 @@ impl AntiEntropy {
         }
         let mut trees = Trees {
             forest: &mut self.forest,
+            sections: &self.sections,
             layout: &self.layout,
         };
         for (task, answer) in &mut self.answers {

@@ -6,3 +6,4 @@
 pub(crate) mod forest;
 pub(crate) mod leaf_set;
 pub(crate) mod leaves;
+pub(crate) mod sections;

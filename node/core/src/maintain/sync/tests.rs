@@ -5,6 +5,8 @@
     reason = "a test looks for one kind of message"
 )]
 
+mod work;
+
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
@@ -33,38 +35,52 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
     })
 }
 
-/// Plays peer `n2` in a Merkle tree comparison; `n2` holds only the key `has`. Returns the first `Pull`
-/// or `Push` that the node sends.
-fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
+/// Returns the answer of a peer that holds only the key `has`, or gives back a `Pull` or `Push`.
+fn answer_to(
+    question: TreeMessage,
+    has: Option<&LeafKey>,
+    blind: bool,
+) -> Result<TreeMessage, Box<TreeMessage>> {
     let leaf = has.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
     let sum = |prefix: Prefix| {
         let span = Depth::MIN.span(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
+    Ok(match question {
+        TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
+            readiness: TreeReadiness::Ready,
+            differing: branches
+                .iter()
+                .filter(|branch| sum(branch.prefix) != branch.sum)
+                .map(|branch| Differing {
+                    prefix: branch.prefix,
+                    sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
+                })
+                .collect(),
+        },
+        TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
+            entries: has.cloned().into_iter().collect(),
+            more: false,
+            blind,
+        },
+        moves => return Err(Box::new(moves)),
+    })
+}
+
+/// Plays such a peer as `n2` in a comparison. Returns the first `Pull` or `Push` that the node sends.
+fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
     for _ in 0..100 {
         fixture.pass(50);
+        let mut first_move = None;
         for (from, (id, question)) in questions(fixture) {
-            let body = match question {
-                _ if from != node(2) => continue,
-                TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
-                    readiness: TreeReadiness::Ready,
-                    differing: branches
-                        .iter()
-                        .filter(|branch| sum(branch.prefix) != branch.sum)
-                        .map(|branch| Differing {
-                            prefix: branch.prefix,
-                            sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
-                        })
-                        .collect(),
-                },
-                TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
-                    entries: has.cloned().into_iter().collect(),
-                    more: false,
-                    blind,
-                },
-                moves => return (id, moves),
-            };
-            fixture.answer(from, Message::Tree { id, body });
+            match answer_to(question, has, blind) {
+                _ if from != node(2) => {}
+                Ok(body) => fixture.answer(from, Message::Tree { id, body }),
+                Err(moves) => first_move = first_move.or(Some((id, *moves))),
+            }
+        }
+        if let Some(moves) = first_move {
+            return moves;
         }
     }
     panic!("nothing is moved");

@@ -4,22 +4,22 @@
 //! a limited number run at a time. The node drops requests beyond that limit, and the peer repeats
 //! them.
 
-use bytes::Bytes;
 use quorate_ring::{NodeId, Placement};
 
 use super::layout::batch_limits;
+use super::merger::{Merger, SentRecord};
 use super::trees::Trees;
 use crate::{
-    effect::{event::Event, outbox::Purpose},
+    effect::outbox::Purpose,
     maintain::sync::merkle::leaves::{LeafScan, Wanted},
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{BatchLimits, Branch, Differing, KeyRange, TreeMessage, TreeReadiness},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job, Merge},
+    replica::{Caller, Done, Held, Job},
     runtime::context::Cx,
-    storage::{RecordKey, ScanResult, Ticket, format},
+    storage::{RecordKey, ScanResult, Ticket},
 };
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
@@ -37,15 +37,13 @@ enum PendingWork {
         scan: Box<LeafScan>,
     },
     Pull {
+        unread: std::vec::IntoIter<RecordKey>,
         open: usize,
         /// How many more bytes of records the answer may have.
         room: usize,
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     },
-    Push {
-        open: usize,
-        failed: u32,
-    },
+    Push(Merger),
 }
 
 /// Returns the subtrees whose local hashes differ from the peer's.
@@ -97,14 +95,13 @@ impl PendingAnswer {
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
         leaves.truncate(BatchLimits::FAR.leaves);
         let ticket = cx.out.new_ticket();
-        let width = batch_limits(cx.cluster, from).leaves_scanned;
         let (scan, command) = LeafScan::start(
             ticket,
             (trees.forest.depth(), placement),
             leaves,
             range,
             wanted,
-            width,
+            trees.sections,
         );
         let Some(command) = command else {
             send(cx, from, rpc, leaf_scan_reply(scan));
@@ -121,63 +118,29 @@ impl PendingAnswer {
         })
     }
 
-    /// Starts reading the records that the peer has asked for.
-    pub(super) fn start_pull_reads(
-        cx: &mut Cx<'_>,
+    /// Returns the answer to a peer that has asked for these records.
+    pub(super) fn for_pull(
+        cx: &Cx<'_>,
         from: NodeId,
         rpc: RpcId,
-        task: u64,
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
         record_keys.truncate(BatchLimits::FAR.batch_keys);
-        for record_key in &record_keys {
-            cx.submit_for(Caller::Tree(task), record_key, Job::Read);
-        }
-        Self {
-            from,
-            rpc,
-            making: PendingWork::Pull {
-                open: record_keys.len(),
-                room: batch_limits(cx.cluster, from).batch_bytes,
-                records: Vec::new(),
-            },
-        }
+        let making = PendingWork::Pull {
+            unread: record_keys.into_iter(),
+            open: 0,
+            room: batch_limits(cx.cluster, from).batch_bytes,
+            records: Vec::new(),
+        };
+        Self { from, rpc, making }
     }
 
-    /// Starts merging the records that the peer has sent.
-    pub(super) fn start_push_merges(
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        rpc: RpcId,
-        task: u64,
-        records: Vec<(RecordKey, Bytes, GcEpoch)>,
-    ) -> Self {
-        let mut open = 0;
-        let mut failed = 0;
-        for (record_key, bytes, gc_epoch) in records {
-            if gc_epoch < cx.replica.gc_epoch(record_key.token) {
-                cx.send_gc_epoch(from, record_key.token);
-            }
-            if !cx.cluster.is_owned_here(&record_key) {
-                // The ring has changed since the comparison began. Do not bring back a record that
-                // this node has given up.
-                failed += 1;
-                continue;
-            }
-            let Ok(record) = format::decode(&record_key, &bytes) else {
-                failed += 1;
-                cx.out.event(Event::DamagedMessage { from });
-                continue;
-            };
-            let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
-            open += 1;
-            cx.submit_for(Caller::Tree(task), &record_key, job);
-        }
-        Self {
-            from,
-            rpc,
-            making: PendingWork::Push { open, failed },
-        }
+    /// Returns the answer to a peer that has sent these records.
+    pub(super) fn for_push(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
+        let mut merger = Merger::default();
+        merger.waiting = records.into();
+        let making = PendingWork::Push(merger);
+        Self { from, rpc, making }
     }
 
     /// Records the result of reading or merging one record for this answer.
@@ -187,6 +150,7 @@ impl PendingAnswer {
                 open,
                 room,
                 records,
+                ..
             } => {
                 *open = open.saturating_sub(1);
                 let state = match done {
@@ -210,13 +174,12 @@ impl PendingAnswer {
                 if records.is_empty() || size <= *room {
                     *room = room.saturating_sub(size);
                     records.push((record_key.clone(), state, gc_epoch));
+                } else {
+                    *room = 0;
                 }
             }
-            PendingWork::Push { open, failed } => {
-                *open = open.saturating_sub(1);
-                if !matches!(done, Done::Stored { .. }) {
-                    *failed += 1;
-                }
+            PendingWork::Push(merger) => {
+                merger.on_job_done(&done);
             }
             PendingWork::Leaves { .. } => {}
         }
@@ -239,9 +202,14 @@ impl PendingAnswer {
             return None;
         }
         let hasher = trees.forest.hasher();
-        let Some(command) =
-            scan.on_page_scanned(ticket, items, more, hasher, &cx.cluster.catalogue)
-        else {
+        let Some(command) = scan.on_page_scanned(
+            ticket,
+            items,
+            more,
+            trees.sections,
+            hasher,
+            &cx.cluster.catalogue,
+        ) else {
             for record_key in std::mem::take(&mut scan.damaged) {
                 cx.submit_for(Caller::Nobody, &record_key, Job::Read);
             }
@@ -251,11 +219,27 @@ impl PendingAnswer {
         Some(false)
     }
 
-    /// Returns true once the replica has finished all jobs of this answer.
-    pub(super) fn is_finished(&self) -> bool {
-        match &self.making {
+    /// Submits the next slice of jobs for `task`, if the last one is done. Returns true if none is left.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
+        match &mut self.making {
             PendingWork::Leaves { .. } => false,
-            PendingWork::Pull { open, .. } | PendingWork::Push { open, .. } => *open == 0,
+            PendingWork::Pull {
+                unread, open, room, ..
+            } => {
+                if *open == 0 && *room > 0 {
+                    cx.together(|cx| {
+                        for record_key in unread.by_ref().take(cx.limits.slice_keys()) {
+                            *open += 1;
+                            cx.submit_for(Caller::Tree(task), &record_key, Job::Read);
+                        }
+                    });
+                }
+                *open == 0
+            }
+            PendingWork::Push(merger) => {
+                merger.advance(cx, self.from, task);
+                merger.is_idle()
+            }
         }
     }
 
@@ -263,7 +247,7 @@ impl PendingAnswer {
         match self.making {
             PendingWork::Leaves { scan, .. } => leaf_scan_reply(*scan),
             PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
-            PendingWork::Push { failed, .. } => TreeMessage::Pushed { failed },
+            PendingWork::Push(Merger { failed, .. }) => TreeMessage::Pushed { failed },
         }
     }
 }

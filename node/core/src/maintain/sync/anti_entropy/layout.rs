@@ -62,17 +62,10 @@ impl Layout {
 
 /// Returns the batch sizes for comparisons with a peer. Both nodes compute the same sizes.
 pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
-    if !cluster.is_in_remote_site(peer) {
-        return BatchLimits::NEAR;
-    }
-    // All records of a batch are merged at once, and the replica limits the keys with work in progress.
-    let keys = cluster.limits.replica_keys_max / 8;
-    let near = BatchLimits::NEAR;
-    let far = BatchLimits::FAR;
-    BatchLimits {
-        records_read: keys.clamp(near.records_read, far.records_read),
-        batch_keys: keys.clamp(near.batch_keys, far.batch_keys),
-        ..far
+    if cluster.is_in_remote_site(peer) {
+        BatchLimits::FAR
+    } else {
+        BatchLimits::NEAR
     }
 }
 

@@ -6,21 +6,22 @@
 //! 3. Pull the records of which the peer knows more, and merge them here.
 //! 4. Push the records of which this node knows more; the peer merges them.
 //!
-//! Only one question is open at a time, and it is repeated if the answer is lost. Records that were
+//! Steps 1 and 2 have one open question. Meanwhile, the `Mover` does steps 3 and 4. Records that were
 //! merged stay merged, so after a failure the next session continues the work. After a pass that
 //! moved records, the roots are compared again, since a replica may add to the clock of a record
 //! that it merges.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
 use super::layout::batch_limits;
+use super::mover::Mover;
+use super::question::{Question, Tally, first_timeout};
 use super::trees::Trees;
 use crate::{
     effect::{
@@ -29,14 +30,17 @@ use crate::{
     },
     maintain::sync::merkle::leaves::{LeafScan, Wanted, diff_key_lists},
     message::{
-        Class, Message, ReplicaState, RpcId,
+        RpcId,
         sync::{BatchLimits, Branch, Differing, KeyRange, LeafKey, TreeMessage, TreeReadiness},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job, Merge},
-    runtime::{context::Cx, governor::Work},
+    replica::{Caller, Done, Job},
+    runtime::{
+        context::Cx,
+        governor::{PageWork, SHARE_ALL, Work},
+    },
     storage::{
-        RecordKey, ScanResult, Ticket, format,
+        RecordKey, ScanResult, Ticket,
         trie::{Depth, Prefix, Trie},
     },
 };
@@ -46,11 +50,14 @@ const PASSES_MAX: u8 = 4;
 /// The most time that one read adds to the backoff of a leaf. A longer read has hung, which says nothing
 /// about the cost of the next walk, and must not delay a repair by a multiple of the hang.
 const READ_COUNTED_MAX: Duration = Duration::from_millis(100);
-/// How often the session sends an unanswered request to the peer before it fails.
-const TRIES_MAX: u32 = 4;
+/// Once this many keys differ, a replica is catching up, and the session gets the time of a transfer.
+const CATCH_UP_KEYS: u64 = 1_024;
+/// A step of such a session counts as one moved record for this many bytes of its messages.
+const BYTES_PER_RECORD: usize = 256;
 /// The most leaves in a session's first batch. A slow disk could not list the largest batch in time, and
 /// every session would fail. So batches grow by `BATCH_GROWTH` only while the peer lists them fast.
 const BATCH_LEAVES_FIRST: usize = 128;
+const BATCH_LEAVES_MIN: usize = 32;
 const BATCH_GROWTH: u8 = 4;
 
 /// The state of a comparison after one step.
@@ -60,46 +67,6 @@ pub(super) enum SessionStatus {
     /// The Merkle root hashes were equal, or all differences were repaired.
     Agreed,
     Failed(&'static str),
-}
-
-/// Counts the keys that one comparison session has found to differ, and what it has transferred.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Tally {
-    pub(super) moved_keys: u64,
-    pub(super) moved_bytes: u64,
-    /// Number of keys that differed and are not known to be repaired.
-    pub(super) behind: u64,
-    pub(super) passes: u8,
-}
-
-/// The records that a session has moved. Their mean size predicts how many more fit into a batch, so that
-/// few are read in vain.
-#[derive(Debug, Default)]
-struct RecordSizes {
-    count: usize,
-    bytes: usize,
-}
-
-impl RecordSizes {
-    const fn record(&mut self, record: &Bytes) {
-        self.count += 1;
-        self.bytes = self.bytes.saturating_add(record.len());
-    }
-
-    /// Returns how many records probably fit into `room` bytes. One, until a record is known.
-    fn records_that_fit(&self, room: usize) -> usize {
-        let mean = self.bytes.checked_div(self.count);
-        mean.map_or(1, |mean| room / (mean + 1) + 1)
-    }
-}
-
-#[derive(Debug)]
-struct PendingRequest {
-    rpc: RpcId,
-    message: TreeMessage,
-    sent: Instant,
-    until: Instant,
-    tries: u32,
 }
 
 #[derive(Debug)]
@@ -114,15 +81,6 @@ enum SessionPhase {
     Chunks {
         after: Option<RecordKey>,
         own: Vec<(Option<RecordKey>, u64)>,
-    },
-    Move {
-        pulls: VecDeque<RecordKey>,
-        pushes: VecDeque<RecordKey>,
-        /// The records to send in the next `Push`.
-        push_batch: Vec<(RecordKey, Bytes, GcEpoch)>,
-        batch_bytes: usize,
-        /// Number of local replica jobs in progress: reads of records to push, and merges of pulled records.
-        open: usize,
     },
 }
 
@@ -165,7 +123,7 @@ pub(super) struct Session {
     batch_limits: BatchLimits,
     /// How many leaves the next batch may have, up to the limit in `batch_limits`.
     batch_leaves: usize,
-    sizes: RecordSizes,
+    mover: Mover,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
     work: Vec<Prefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
@@ -179,15 +137,20 @@ pub(super) struct Session {
     pub(super) read_for: Duration,
     /// True if a leaf that differs was left alone.
     has_skipped: bool,
+    /// For the differing leaves with large collections: by how much the two nodes' sums have differed.
+    differences: BTreeMap<u32, u64>,
+    /// Those of them in which no key has differed.
+    unexplained: BTreeMap<u32, u64>,
+    /// Those in which the difference has then stayed the same.
+    recomputed: BTreeSet<u32>,
     doubtful: Vec<u32>,
     phase: SessionPhase,
     own_scan: Option<(Ticket, Instant, LeafScan)>,
-    asked: Option<PendingRequest>,
+    asked: Option<Question>,
     /// The session pauses until this instant, so that it does not slow down client requests.
-    paused_until: Instant,
-    moved_in_pass: bool,
+    paused_until: Option<Instant>,
+    needs_another_pass: bool,
     blind_in_pass: bool,
-    failed_keys: u64,
 }
 
 impl Session {
@@ -209,8 +172,8 @@ impl Session {
             tally: Tally::default(),
             id,
             batch_limits,
-            batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves),
-            sizes: RecordSizes::default(),
+            batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves / 8),
+            mover: Mover::new(pair.0, id, batch_limits),
             work: vec![Prefix::ROOT],
             leaves: Vec::new(),
             batch: None,
@@ -218,14 +181,16 @@ impl Session {
             walked: BTreeSet::new(),
             read_for: Duration::ZERO,
             has_skipped: false,
+            differences: BTreeMap::new(),
+            unexplained: BTreeMap::new(),
+            recomputed: BTreeSet::new(),
             doubtful: Vec::new(),
             phase: SessionPhase::Compare,
             own_scan: None,
             asked: None,
-            paused_until: now,
-            moved_in_pass: false,
+            paused_until: None,
+            needs_another_pass: false,
             blind_in_pass: false,
-            failed_keys: 0,
         }
     }
 
@@ -235,44 +200,43 @@ impl Session {
 
     /// Returns the session's next timeout. `None` while the session waits for the local store.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        match &self.asked {
-            Some(asked) => Some(asked.until),
-            None if self.is_waiting() => None,
-            None => Some(self.paused_until),
-        }
+        let asked = self.asked.as_ref().map(|asked| asked.until);
+        [asked, self.mover.next_timeout(), self.paused_until]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// True while the session waits for the peer's answer, or for the local store or replica.
-    const fn is_waiting(&self) -> bool {
-        let open = match &self.phase {
-            SessionPhase::Move { open, .. } => *open,
-            SessionPhase::Compare | SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => 0,
-        };
-        self.asked.is_some() || self.own_scan.is_some() || open > 0
+    /// True while the search for differences waits for the peer, for the local store, or for records to move.
+    fn is_waiting(&self) -> bool {
+        let has_found_all = self.work.is_empty() && self.leaves.is_empty() && self.batch.is_none();
+        self.asked.is_some()
+            || self.own_scan.is_some()
+            || !self.mover.has_room()
+            || (has_found_all && !self.mover.is_idle())
     }
 
     /// Continues the comparison, unless it is paused or waits for the peer or the store.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
         let now = cx.now.mono;
-        if let Some(asked) = &mut self.asked
-            && asked.until <= now
-        {
-            asked.tries += 1;
-            if asked.tries >= TRIES_MAX {
-                return SessionStatus::Failed("no answer");
-            }
-            asked.until = now + rpc_timeout(cx, self.peer, asked.tries);
-            let rpc = asked.rpc;
-            let message = asked.message.clone();
-            self.send(cx, rpc, message);
+        let repeated = self
+            .asked
+            .as_mut()
+            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
+        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
+            return SessionStatus::Failed(why);
         }
-        while !self.is_waiting() && self.paused_until <= now {
+        self.paused_until.take_if(|until| *until <= now);
+        while self.paused_until.is_none() {
+            self.mover.begin_pages(cx, &mut self.tally);
+            if self.is_waiting() {
+                break;
+            }
             let outcome = match &self.phase {
                 SessionPhase::Compare => self.compare_hashes(cx, trees),
                 SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
-                    self.request_listing(cx)
+                    self.request_listing(cx, trees)
                 }
-                SessionPhase::Move { .. } => self.transfer_next_batch(cx),
             };
             if outcome != SessionStatus::Going {
                 return outcome;
@@ -322,13 +286,19 @@ impl Session {
     /// Ends a pass over the differences. If records have moved, another pass compares the roots
     /// again.
     fn end_pass(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
-        if self.failed_keys != 0 {
+        if !self.mover.is_idle() {
+            return SessionStatus::Going;
+        }
+        if self.mover.has_refusals() {
             return SessionStatus::Failed("some records were refused");
         }
         self.tally.passes += 1;
-        if !self.moved_in_pass || self.tally.passes >= PASSES_MAX {
+        if !self.needs_another_pass || self.tally.passes >= PASSES_MAX {
             if self.blind_in_pass {
                 return SessionStatus::Failed("a part of a store cannot be listed");
+            }
+            if !self.recomputed.is_empty() {
+                return SessionStatus::Failed("the sums of a large collection are computed again");
             }
             if self.has_skipped {
                 cx.out.event(Event::Reached(Mark::LeafBacksOff));
@@ -338,7 +308,7 @@ impl Session {
             }
             return SessionStatus::Agreed;
         }
-        self.moved_in_pass = false;
+        self.needs_another_pass = false;
         self.blind_in_pass = false;
         self.work.push(Prefix::ROOT);
         SessionStatus::Going
@@ -360,10 +330,16 @@ impl Session {
             return true;
         }
         // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
-        // write came in between. Rescan the leaves.
+        // write came in between. Rescan the leaves. For a large collection that costs too much, so the
+        // next pass first looks whether the difference has stayed.
         for leaf in &batch.equal {
-            trees.forest.mark_for_rescan(*leaf);
-            self.doubtful.push(*leaf);
+            if let Some(difference) = self.differences.remove(leaf) {
+                self.unexplained.insert(*leaf, difference);
+                self.needs_another_pass = true;
+            } else {
+                trees.forest.mark_for_rescan(*leaf);
+                self.doubtful.push(*leaf);
+            }
         }
         self.doubtful.truncate(BatchLimits::NEAR.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
@@ -377,7 +353,7 @@ impl Session {
     }
 
     /// Asks the peer for its keys or sums, or starts to read this node's.
-    fn request_listing(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+    fn request_listing(&mut self, cx: &mut Cx<'_>, trees: &Trees<'_>) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
         let placement = self.placement;
@@ -424,17 +400,16 @@ impl Session {
                 );
                 return SessionStatus::Going;
             }
-            SessionPhase::Compare | SessionPhase::Move { .. } => return SessionStatus::Going,
+            SessionPhase::Compare => return SessionStatus::Going,
         };
         let ticket = cx.out.new_ticket();
-        let width = self.batch_limits.leaves_scanned;
         match LeafScan::start(
             ticket,
             (self.depth, placement),
             leaves,
             range,
             wanted,
-            width,
+            trees.sections,
         ) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
@@ -468,7 +443,7 @@ impl Session {
                     );
                 }
             }
-            SessionPhase::Compare | SessionPhase::Move { .. } => {}
+            SessionPhase::Compare => {}
         }
     }
 
@@ -479,12 +454,18 @@ impl Session {
         else {
             return SessionStatus::Failed("an answer of the wrong kind");
         };
+        // Each range costs a round trip. So one range covers the differing chunks that lie close together.
+        let mut joins_before = 0;
         for (at, (until, sum)) in own.into_iter().enumerate() {
             let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
             batch.walk.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
             if theirs.get(at) != Some(&sum) {
-                batch.ranges.push_back(KeyRange { after, until });
+                match batch.ranges.back_mut().filter(|_| at < joins_before) {
+                    Some(range) => range.until = until,
+                    None => batch.ranges.push_back(KeyRange { after, until }),
+                }
+                joins_before = at + 2 + self.batch_limits.chunks_listed / 4;
             }
         }
         batch.unwalked = after;
@@ -508,7 +489,9 @@ impl Session {
             &list.entries[..list.entries.partition_point(counts)]
         });
         let mut found = diff_key_lists(self.depth, own, theirs);
-        batch.equal.retain(|leaf| !found.leaves.contains(leaf));
+        batch
+            .equal
+            .retain(|leaf| found.leaves.binary_search(leaf).is_err());
         if lists.iter().any(|list| list.blind) {
             // Damage has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
@@ -525,96 +508,65 @@ impl Session {
             after => batch.unwalked = after,
         }
         self.tally.behind += found.keys;
-        self.moved_in_pass |= found.keys > 0;
-        self.phase = SessionPhase::Move {
-            pulls: found.pulls.into(),
-            pushes: found.pushes.into(),
-            push_batch: Vec::new(),
-            batch_bytes: 0,
-            open: 0,
-        };
-    }
-
-    /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
-    fn transfer_next_batch(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
-        let batch_limits = self.batch_limits;
-        let SessionPhase::Move {
-            pulls,
-            pushes,
-            push_batch,
-            batch_bytes,
-            open,
-        } = &mut self.phase
-        else {
-            return SessionStatus::Going;
-        };
-        if !pulls.is_empty() {
-            let fitting = self.sizes.records_that_fit(batch_limits.batch_bytes);
-            let count = fitting.clamp(BatchLimits::NEAR.batch_keys, batch_limits.batch_keys);
-            let record_keys = pulls.iter().take(count).cloned().collect();
-            self.send_request(cx, TreeMessage::Pull { record_keys });
-        } else if !push_batch.is_empty()
-            && (pushes.is_empty()
-                || *batch_bytes >= batch_limits.batch_bytes
-                || push_batch.len() >= batch_limits.batch_keys)
-        {
-            let records = push_batch.clone();
-            self.send_request(cx, TreeMessage::Push { records });
-        } else if !pushes.is_empty() {
-            let fitting = self
-                .sizes
-                .records_that_fit(batch_limits.batch_bytes - *batch_bytes);
-            let wanted = fitting.min(batch_limits.batch_keys - push_batch.len());
-            *open = wanted.min(batch_limits.records_read).min(pushes.len());
-            for record_key in pushes.drain(..*open) {
-                cx.submit_for(Caller::Tree(self.id), &record_key, Job::Read);
-            }
-        } else {
-            self.phase = SessionPhase::Compare;
-        }
-        SessionStatus::Going
+        self.needs_another_pass |= found.keys > 0;
+        self.mover.enqueue(found.pulls, found.pushes);
+        self.phase = SessionPhase::Compare;
     }
 
     fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        let rpc = cx.out.new_handle().first_rpc_id();
-        let now = cx.now.mono;
-        self.asked = Some(PendingRequest {
-            rpc,
-            message: message.clone(),
-            sent: now,
-            until: now + rpc_timeout(cx, self.peer, 0),
-            tries: 0,
-        });
-        self.send(cx, rpc, message);
-    }
-
-    fn send(&mut self, cx: &mut Cx<'_>, id: RpcId, message: TreeMessage) {
-        self.tally.moved_bytes += message.weight() as u64;
-        let message = Message::Tree { id, body: message };
-        cx.out.send(self.peer, Class::Bulk, message);
+        self.asked = Some(Question::ask(cx, self.peer, message, &mut self.tally));
     }
 
     /// Returns true if the session waits for the answer with this sender and id.
     pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
-        self.peer == from && self.asked.as_ref().is_some_and(|asked| asked.rpc == id)
+        let is_asked = self.asked.as_ref().is_some_and(|asked| asked.rpc == id);
+        self.peer == from && (is_asked || self.mover.expects_reply(id))
+    }
+
+    /// Counts an answered request, and pauses as the governor says. Returns the time that the peer took.
+    fn account_for(&mut self, cx: &mut Cx<'_>, asked: &Question, answer: &TreeMessage) -> Duration {
+        let now = cx.now.mono;
+        let travel = cx.cluster.gossip.round_trip(self.peer);
+        let took = now.since(asked.sent).saturating_sub(travel);
+        let received = answer.weight();
+        self.tally.moved_bytes += received as u64;
+        // An answer with sums is small, however much was read for it.
+        let is_walk = matches!(answer, TreeMessage::Chunks { .. });
+        let pause = if is_walk || self.tally.behind + self.tally.moved_keys < CATCH_UP_KEYS {
+            cx.governor.pause_after_step(Work::Compare, took)
+        } else {
+            let bytes = asked.message.weight() + received;
+            let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
+            let page = PageWork {
+                records,
+                bytes,
+                begun: asked.sent,
+                peer_share: SHARE_ALL,
+            };
+            cx.governor.pause_after_page(now, page)
+        };
+        self.paused_until = self.paused_until.max(Some(now + pause));
+        took
     }
 
     pub(super) fn on_reply(
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut Trees<'_>,
+        id: RpcId,
         answer: TreeMessage,
     ) -> SessionStatus {
+        if let Some(asked) = self.mover.take_question(id) {
+            self.account_for(cx, &asked, &answer);
+            let handled = self.mover.on_reply(cx, asked, answer, &mut self.tally);
+            return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::Going);
+        }
         let Some(asked) = self.asked.take() else {
             return SessionStatus::Going;
         };
-        let now = cx.now.mono;
-        let travel = cx.cluster.gossip.round_trip(self.peer);
-        let took = now.since(asked.sent).saturating_sub(travel);
-        self.paused_until = now + cx.governor.pause_after_step(Work::Compare, took);
-        self.tally.moved_bytes += answer.weight() as u64;
+        let took = self.account_for(cx, &asked, &answer);
         if matches!(answer, TreeMessage::Leaves { .. }) {
-            self.resize_batches(took, rpc_timeout(cx, self.peer, 0));
+            self.resize_batches(took, first_timeout(cx, self.peer));
         }
         match answer {
             TreeMessage::Sums {
@@ -645,12 +597,9 @@ impl Session {
                 SessionStatus::Going
             }
             TreeMessage::Chunks { sums } => self.compare_chunks(&sums),
-            TreeMessage::Pulled { records } => self.merge_pulled(cx, records),
-            TreeMessage::Pushed { failed } => {
-                self.on_push_reply(failed);
-                SessionStatus::Going
-            }
-            TreeMessage::Ask { .. }
+            TreeMessage::Pulled { .. }
+            | TreeMessage::Pushed { .. }
+            | TreeMessage::Ask { .. }
             | TreeMessage::AskLeaves { .. }
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
@@ -665,7 +614,7 @@ impl Session {
     fn resize_batches(&mut self, took: Duration, rpc_timeout: Duration) {
         let listed = self.batch.as_ref().map_or(0, |batch| batch.leaves.len());
         if took >= rpc_timeout {
-            self.batch_leaves = (listed / 2).max(BatchLimits::NEAR.leaves);
+            self.batch_leaves = (listed / 2).max(BATCH_LEAVES_MIN);
         } else if took * BATCH_GROWTH.into() < rpc_timeout {
             let grown = listed * usize::from(BATCH_GROWTH);
             self.batch_leaves = grown.clamp(self.batch_leaves, self.batch_limits.leaves);
@@ -675,127 +624,64 @@ impl Session {
     /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
     fn queue_differing_children(
         &mut self,
-        trees: &Trees<'_>,
+        trees: &mut Trees<'_>,
         differing: &[Differing],
     ) -> SessionStatus {
         let empty = Trie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
         let domain = trees.layout.shared_leaves((self.peer, self.placement));
+        let mut wrong = Vec::new();
         for part in differing {
             for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
-                if trie.sum_within(self.depth.span(child), domain) == *sum {
+                let span = self.depth.span(child);
+                let difference = trie.sum_within(span, domain).wrapping_sub(*sum);
+                if difference == 0 {
                     continue;
                 }
                 let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
                 if !self.depth.is_leaf(child) {
                     self.work.push(child);
+                } else if self.unexplained.get(&child.bits) == Some(&difference) {
+                    wrong.push(child.bits);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
                 } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
                     self.leaves.push(child.bits);
+                    if trees
+                        .sections
+                        .boundaries(self.depth.tokens(span))
+                        .nth(1)
+                        .is_some()
+                    {
+                        self.differences.insert(child.bits, difference);
+                    }
                 }
             }
+        }
+        for leaf in wrong {
+            self.recompute_sums(trees, leaf);
         }
         self.leaves.sort_unstable();
         self.leaves.dedup();
         SessionStatus::Going
     }
 
-    fn merge_pulled(
-        &mut self,
-        cx: &mut Cx<'_>,
-        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
-    ) -> SessionStatus {
-        let SessionPhase::Move { pulls, open, .. } = &mut self.phase else {
-            return SessionStatus::Failed("an answer of the wrong kind");
-        };
-        let before = pulls.len();
-        for (record_key, state, gc_epoch) in records {
-            let Some(at) = pulls.iter().position(|wanted| *wanted == record_key) else {
-                continue;
-            };
-            pulls.remove(at);
-            let ReplicaState::Present(bytes) = state else {
-                // The peer's record has been deleted or become unreadable since it was listed. Skip it;
-                // the next comparison finds any remaining difference.
-                self.tally.behind = self.tally.behind.saturating_sub(1);
-                continue;
-            };
-            self.sizes.record(&bytes);
-            let mine = cx.cluster.is_owned_here(&record_key);
-            let decoded = format::decode(&record_key, &bytes).ok();
-            let Some(record) = decoded.filter(|_| mine) else {
-                self.failed_keys += 1;
-                continue;
-            };
-            let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
-            if gc_epoch < cx.replica.gc_epoch(record_key.token) {
-                cx.send_gc_epoch(self.peer, record_key.token);
-            }
-            *open += 1;
-            cx.submit_for(Caller::Tree(self.id), &record_key, job);
+    /// Has both nodes read a leaf again, because its sum or that of a section is wrong. The latter may hide a
+    /// key that differs, so the session does not agree.
+    fn recompute_sums(&mut self, trees: &mut Trees<'_>, leaf: u32) {
+        if self.recomputed.insert(leaf) {
+            trees.forest.mark_for_rescan(leaf);
+            self.doubtful.push(leaf);
+            // The first question of that pass tells the peer.
+            self.needs_another_pass = true;
         }
-        if before == pulls.len() {
-            return SessionStatus::Failed("the peer has none of the records");
-        }
-        SessionStatus::Going
     }
 
     /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
     /// to push.
-    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
-        let SessionPhase::Move {
-            push_batch,
-            batch_bytes,
-            open,
-            pushes,
-            ..
-        } = &mut self.phase
-        else {
-            return;
-        };
-        *open = open.saturating_sub(1);
-        match done {
-            Done::Stored { .. } => {
-                self.tally.moved_keys += 1;
-                // The pulled record is merged. If the key must also be pushed to the peer, it still
-                // counts as differing.
-                let goes_on = pushes.contains(record_key);
-                self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
-            }
-            Done::Read(Held::Present(stored)) => {
-                self.sizes.record(&stored.bytes);
-                if *batch_bytes >= self.batch_limits.batch_bytes {
-                    // Records that were read beside this one have filled the batch.
-                    return pushes.push_front(record_key.clone());
-                }
-                *batch_bytes += stored.bytes.len();
-                push_batch.push((record_key.clone(), stored.bytes.clone(), gc_epoch));
-            }
-            Done::Read(Held::Absent | Held::Unreadable) => {
-                self.tally.behind = self.tally.behind.saturating_sub(1);
-            }
-            Done::Refused(_) => self.failed_keys += 1,
-            Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => {}
-        }
-    }
-
-    fn on_push_reply(&mut self, failed: u32) {
-        let SessionPhase::Move {
-            push_batch,
-            batch_bytes,
-            ..
-        } = &mut self.phase
-        else {
-            return;
-        };
-        let sent = push_batch.len() as u64;
-        let stored = sent.saturating_sub(u64::from(failed));
-        push_batch.clear();
-        *batch_bytes = 0;
-        self.failed_keys += u64::from(failed);
-        self.tally.moved_keys += stored;
-        self.tally.behind = self.tally.behind.saturating_sub(stored);
+    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: &Done, gc_epoch: GcEpoch) {
+        self.mover
+            .on_job_done(record_key, done, gc_epoch, &mut self.tally);
     }
 
     /// Handles a page of local keys. Returns false if this session did not request the page.
@@ -812,9 +698,14 @@ impl Session {
         };
         self.read_for += cx.now.mono.since(since).min(READ_COUNTED_MAX);
         let hasher = trees.forest.hasher();
-        if let Some(command) =
-            scan.on_page_scanned(ticket, items, more, hasher, &cx.cluster.catalogue)
-        {
+        if let Some(command) = scan.on_page_scanned(
+            ticket,
+            items,
+            more,
+            trees.sections,
+            hasher,
+            &cx.cluster.catalogue,
+        ) {
             self.own_scan = Some((ticket, cx.now.mono, scan));
             cx.out.scan(Purpose::Trees, command);
             return true;
@@ -825,12 +716,4 @@ impl Session {
         self.on_own_listing(scan);
         true
     }
-}
-
-fn rpc_timeout(cx: &Cx<'_>, peer: NodeId, tries: u32) -> Duration {
-    // The timeout is generous: the peer fsyncs pushed records before it answers, and other batches
-    // may be queued first. But a lost question holds up the repair of this pair for all that time.
-    let first =
-        (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4));
-    first * (tries + 1)
 }

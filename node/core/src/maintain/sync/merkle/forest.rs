@@ -174,6 +174,8 @@ pub(crate) struct PageFindings {
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
+    /// The leaves whose earlier hashes were wrong or in doubt.
+    pub(crate) distrusted: Option<Span>,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) damaged: Vec<RecordKey>,
     /// The records that a pass over all of them has read.
@@ -528,6 +530,8 @@ impl Forest {
         }
         progress.round =
             end == self.depth.leaves() && matches!(reason, Reason::First | Reason::Audit);
+        let was_in_doubt = matches!(reason, Reason::First | Reason::Doubt);
+        progress.distrusted = (was_in_doubt || progress.corrected > 0).then_some(span);
         self.unread.remove_span(span);
         self.doubts.remove_span(span);
         progress
@@ -573,14 +577,9 @@ impl Forest {
         states.retain(|record_key, _| {
             (span.first..span.end).contains(&self.depth.leaf_of(record_key.token))
         });
-        let first = self.depth.first_token(span.first).unwrap_or(u64::MAX);
-        let last = self
-            .depth
-            .first_token(span.end)
-            .map_or(u64::MAX, |end| end - 1);
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
-        for (record_key, held) in replica.active_durable_states(first..=last) {
+        for (record_key, held) in replica.active_durable_states(self.depth.tokens(span)) {
             let is_passed = open
                 .passed
                 .as_ref()

@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use quorate_ring::Placement;
 
+use super::sections::Sections;
 use crate::{
     cluster::buckets::Catalogue,
     message::sync::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
@@ -17,6 +18,8 @@ use crate::{
     storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::Depth},
 };
 
+/// The most leaves that one page covers.
+const WIDTH_MAX: usize = 256;
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
@@ -67,15 +70,14 @@ pub(crate) struct LeafScan {
 }
 
 impl LeafScan {
-    /// Starts the scan, whose pages cover at most `width_max` leaves each. The caller must pass the returned
-    /// command to the store.
+    /// Starts the scan. The caller must pass the returned command to the store.
     pub(crate) fn start(
         ticket: Ticket,
         (depth, placement): (Depth, Placement),
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
         wanted: Wanted,
-        width_max: usize,
+        sections: &Sections,
     ) -> (Self, Option<Command>) {
         let first = after
             .as_ref()
@@ -91,9 +93,9 @@ impl LeafScan {
             wanted,
             leaves,
             at: 0,
-            resumed: resumed.map(|record_key| successor(&record_key.store_key())),
+            resumed: None,
             width: 1,
-            width_max,
+            width_max: WIDTH_MAX,
             until,
             entries: Vec::new(),
             chunks: Vec::new(),
@@ -103,6 +105,10 @@ impl LeafScan {
             blind: false,
             damaged: Vec::new(),
         };
+        if let Some(after) = &resumed {
+            let passed = scan.add_sections(sections, after).unwrap_or(after);
+            scan.resumed = Some(successor(&passed.store_key()));
+        }
         let command = scan.next_page_command(ticket);
         (scan, command)
     }
@@ -141,6 +147,14 @@ impl LeafScan {
             || self.depth.start_key(last + 1),
             |until| successor(&until.store_key()),
         );
+        if self.resumed.as_ref() == Some(&end) {
+            self.at = self.leaves.len();
+            return self.next_page_command(ticket);
+        }
+        if !matches!(self.wanted, Wanted::Keys(_)) && self.is_full() {
+            self.more = true;
+            return None;
+        }
         Some(Command::Scan {
             ticket,
             table: Table::Objects,
@@ -161,6 +175,7 @@ impl LeafScan {
         ticket: Ticket,
         items: ScanResult<'_>,
         more: bool,
+        sections: &Sections,
         hasher: &mut Hasher,
         catalogue: &Catalogue,
     ) -> Option<Command> {
@@ -176,20 +191,30 @@ impl LeafScan {
             return self.next_page_command(ticket);
         };
         let mut between = 0;
+        // The records through this key are counted by the sums of their sections.
+        let mut passed = Bytes::new();
         for (store_key, value) in items {
+            if *store_key <= passed {
+                continue;
+            }
             if self.find_leaf_of(store_key).is_err() {
                 between += 1;
             } else if self.is_full() {
                 self.more = true;
                 return None;
-            } else {
-                self.add_record(store_key, value, hasher, catalogue);
+            } else if let Some(record_key) = RecordKey::parse(store_key)
+                && catalogue.placement(record_key.bucket) == Some(self.placement)
+            {
+                self.add_record(record_key.clone(), value, hasher);
+                if let Some(end) = self.add_sections(sections, &record_key) {
+                    passed = end.store_key();
+                }
             }
         }
         let stop = items.last().filter(|_| more);
         let (finished, resumed) = match stop.map(|(key, _)| (self.find_leaf_of(key), key)) {
             None => (self.page_leaves().len(), None),
-            Some((Ok(finished), key)) => (finished, Some(successor(key))),
+            Some((Ok(finished), key)) => (finished, Some(successor(key.max(&passed)))),
             Some((Err(finished), _)) => (finished, None),
         };
         self.at += finished;
@@ -213,19 +238,41 @@ impl LeafScan {
         }
     }
 
-    fn add_record(
+    /// Adds the known sums of the sections that follow a key, so that their records need not be read. Returns
+    /// the end of the last one.
+    fn add_sections<'a>(
         &mut self,
-        store_key: &Bytes,
-        value: &Bytes,
-        hasher: &mut Hasher,
-        catalogue: &Catalogue,
-    ) {
-        let Some(record_key) = RecordKey::parse(store_key) else {
-            return;
-        };
-        if catalogue.placement(record_key.bucket) != Some(self.placement) {
-            return;
+        sections: &'a Sections,
+        after: &RecordKey,
+    ) -> Option<&'a RecordKey> {
+        let mut passed: Option<&RecordKey> = None;
+        while !self.is_full()
+            && let Some((end, sum)) = sections.known_after(passed.unwrap_or(after))
+        {
+            let start = passed.unwrap_or(after);
+            match &self.wanted {
+                Wanted::Keys(_) => break,
+                Wanted::Chunks(_) if self.sum != 0 => {
+                    self.close_chunk(Some(start.clone()));
+                    continue;
+                }
+                Wanted::Chunks(_) => self.chunks.push((Some(end.clone()), sum)),
+                Wanted::Sums(ends, _) => {
+                    // The section must lie within one of the peer's chunks.
+                    let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
+                    let around = open.find(|last| last.is_none_or(|last| start < last));
+                    if !around.is_some_and(|last| last.is_none_or(|last| end <= last)) {
+                        break;
+                    }
+                    self.add_to_chunk(end.clone(), sum, 0);
+                }
+            }
+            passed = Some(end);
         }
+        passed
+    }
+
+    fn add_record(&mut self, record_key: RecordKey, value: &Bytes, hasher: &mut Hasher) {
         let held = Held::decode(&record_key, value);
         if !matches!(self.wanted, Wanted::Keys(_)) {
             let hash = hasher.hash_record(&record_key, &held);
@@ -435,6 +482,7 @@ mod tests {
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
+        let sections = Sections::new(Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1)), 1);
         let range = KeyRange::default();
         let wanted = Wanted::Keys(usize::MAX);
         let (mut scan, mut next) = LeafScan::start(
@@ -443,8 +491,9 @@ mod tests {
             leaves.to_vec(),
             range,
             wanted,
-            width,
+            &sections,
         );
+        scan.width_max = width;
         let mut commands = 0;
         let mut records = 0;
         while let Some(Command::Scan { ticket, bounds, .. }) = next {
@@ -463,7 +512,7 @@ mod tests {
             } else {
                 Ok(page)
             };
-            next = scan.on_page_scanned(ticket, &items, more, &mut hasher, &catalogue);
+            next = scan.on_page_scanned(ticket, &items, more, &sections, &mut hasher, &catalogue);
         }
         assert_eq!(scan.blind, leaves.contains(&damaged));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);

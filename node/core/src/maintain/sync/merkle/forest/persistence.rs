@@ -125,7 +125,12 @@ impl Derived for Forest {
             Trigger::Due => match self.saved.load.clone() {
                 Some(from) => Maintenance::Scan(
                     Table::Trees,
-                    Bounds::new(from, Bytes::new(), BATCH_LEAVES, PAGE_BYTES),
+                    Bounds::new(
+                        from,
+                        Bytes::from_static(trees::SECTIONS_START),
+                        BATCH_LEAVES,
+                        PAGE_BYTES,
+                    ),
                 ),
                 None => Maintenance::Write(self.save_outdated_hashes(cx.replica)),
             },

@@ -11,6 +11,16 @@ use crate::{
     storage::{Table, identity::table::DirectoryVerdict, trees, trie::Depth},
 };
 
+impl Fixture {
+    /// Changes the depth of the trees, as a ring of another size would. A restart undoes that.
+    pub(crate) fn deepen_trees_at(&mut self, sizes: [u32; 2]) {
+        let shared = &mut self.node.shared;
+        shared.cluster.limits.tree_deepens_at = sizes;
+        shared.replica.set_tree_depth(shared.cluster.tree_depth());
+        self.node.parts.derived().configure(&shared.cx());
+    }
+}
+
 /// Returns test keys of which some share a Merkle leaf and some do not.
 fn keys(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
@@ -55,6 +65,7 @@ enum Step {
     Fill,
     Pass(u64),
     Restart,
+    DeepenAt([u32; 2]),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -65,6 +76,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Fill),
         2 => (1_u64..1_500).prop_map(Step::Pass),
         1 => Just(Step::Restart),
+        2 => [1_u32..3, 1_u32..3].prop_map(Step::DeepenAt),
     ]
 }
 
@@ -91,11 +103,12 @@ proptest! {
                 Step::Fill => fixture.is_disk_full = !fixture.is_disk_full,
                 Step::Pass(ms) => fixture.pass(ms),
                 Step::Restart => fixture.restart(),
+                Step::DeepenAt(sizes) => fixture.deepen_trees_at(sizes),
             }
             holds = match step {
                 Step::Hold => !holds,
                 Step::Restart => false,
-                Step::Put(_) | Step::Delete(_) | Step::Fill | Step::Pass(_) => holds,
+                Step::Put(_) | Step::Delete(_) | Step::Fill | Step::Pass(_) | Step::DeepenAt(_) => holds,
             };
             check(&fixture);
         }
@@ -189,5 +202,17 @@ fn a_quarantine_breaks_the_seal() {
     fixture.pass(2_500);
     fixture.release_disk();
     assert_eq!(fixture.quarantined(), 2);
+    assert!(!check(&fixture));
+}
+
+#[test]
+fn a_write_at_another_depth_breaks_the_seal() {
+    let mut fixture = Fixture::new(1);
+    fixture.put("key", |_| ());
+    fixture.pass(2_000);
+    assert!(check(&fixture));
+    fixture.deepen_trees_at([1, 1]);
+    fixture.put("another", |_| ());
+    fixture.restart();
     assert!(!check(&fixture));
 }
