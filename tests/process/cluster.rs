@@ -7,6 +7,7 @@ mod directories;
 mod handoff;
 mod late;
 mod library;
+mod many_keys;
 mod mirror;
 mod moving;
 mod operator;

@@ -51,7 +51,8 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
     let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
-    assert!(story.world.damage(b, KEY), "the record was there");
+    // A record that the engine cannot list is left to the comparisons, which sleep here.
+    assert!(story.world.flip(b, KEY), "the record was there");
     assert!(story.world.record(b, KEY).is_none(), "it is unreadable");
     assert_eq!(story.get(b, KEY, 1).ops(), [first], "as remembered");
     scrub(&mut story, b);

@@ -9,6 +9,7 @@
 //! the connections or the buckets there.
 
 mod batch;
+pub(crate) mod batcher;
 mod gauges;
 mod grants;
 mod load;

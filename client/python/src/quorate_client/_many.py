@@ -1,7 +1,6 @@
 """Operations on many keys. Each key has the request of the single call, and batches carry these."""
 
 import json
-import math
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
@@ -22,9 +21,8 @@ from ._steps import Steps, Timer
 
 T = TypeVar("T")
 
-# A node runs so many operations of a batch at once, and gives each the batch's whole timeout.
-_WAVE = 32
-_OPERATIONS_MAX = 4 * _WAVE
+# A node starts so many operations together, and they share messages and syncs.
+_OPERATIONS_MAX = 128
 # nginx takes 1 MiB by default. The rest is for the operation ids.
 _BYTES_MAX = 1_000_000
 # A batch that times out is split into so many parts: the size of its answer is not known beforehand.
@@ -283,7 +281,7 @@ class _Batch(Generic[T]):
             request.begin(self._cluster)
             identity = {"op_id": request.op_id, "retry": request.is_unknown} if request.op_id else {}
             operations.append(operation.fields | identity)
-        timeout = duration(node_timeout(seconds) / math.ceil(len(operations) / _WAVE))
+        timeout = duration(node_timeout(seconds))
         body = json.dumps({"operations": operations, "timeout": timeout}).encode()
         return Message("POST", "/kv/_batch", {"Content-Type": "application/json"}, body)
 

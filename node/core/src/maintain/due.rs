@@ -22,6 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
+use quorate_wire::Limit;
 
 use self::{
     build::Build,
@@ -32,7 +33,7 @@ use super::gc::{self, queue::Queue};
 use crate::{
     effect::notice::InternalEvent,
     model::key::successor,
-    replica::{Caller, Done, Held, Job, RecordChange, RecordWrite},
+    replica::{Caller, Done, Held, Job, RecordChange, RecordWrite, Refusal},
     runtime::{
         context::Cx,
         derived::{BACKOFF, Derived, Maintenance, Trigger},
@@ -87,6 +88,7 @@ struct Step {
     /// The rows whose records are being read. The position is in the [`Caller`] of their jobs.
     rows: Vec<Need>,
     open_jobs: usize,
+    is_disk_full: bool,
     /// The strong keys that wait for their Paxos round.
     proposed: BTreeSet<RecordKey>,
     /// The rows to delete at the end of the step.
@@ -271,6 +273,7 @@ impl Due {
     ) {
         let step = self.step.as_mut().expect("a step waits for its jobs");
         step.open_jobs -= 1;
+        step.is_disk_full |= matches!(done, Done::Refused(Refusal::Limit(Limit::DiskFull)));
         let need = step.rows[position];
         let held = match done {
             Done::Stored { .. } => return,
@@ -355,6 +358,7 @@ impl Due {
                     begun: now,
                     rows: Vec::new(),
                     open_jobs: 0,
+                    is_disk_full: false,
                     proposed: BTreeSet::new(),
                     stale: BTreeSet::new(),
                 });
@@ -481,7 +485,7 @@ impl Due {
         let governed = cx.governor.pause_after_step(Work::Expiry, took);
         let is_late = step.rows.first().is_some_and(|need| is_overdue(cx, *need));
         let pause = match step.task {
-            Task::Follow(Kind::Expiry) if !self.is_expiring() => TICK,
+            Task::Follow(Kind::Expiry) if !self.is_expiring() || step.is_disk_full => TICK,
             // Each round costs a sync on all members, so candidates should gather first.
             Task::Follow(kind) if self.cursor(kind).pass.is_none() => cx.limits.gc_interval,
             // Clients make this work, so it must keep up with them under any load.

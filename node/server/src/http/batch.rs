@@ -2,7 +2,8 @@
 //!
 //! The operations are independent and have no order: some may succeed while others fail. Each one
 //! has its own result, with the status and the JSON of the corresponding single request. The number
-//! of operations in progress is bounded, and so are the bytes of all values in the answer.
+//! of operations in progress is bounded, and so are the bytes of all values in the answer. Those that start
+//! together share messages and syncs.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,6 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
-use quorate_core::message::Principal;
 use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
@@ -31,8 +31,9 @@ use super::{
     write_spec::{Precondition, Translated, WriteKind, WriteSpec},
 };
 use crate::{
+    host::batcher::Batcher,
     memory::{estimates::total_value_bytes, pool::ByteLease},
-    net::{buffers::Buffers, codec::ANSWER_PARTS},
+    net::codec::ANSWER_PARTS,
     view::{
         self,
         data::{ReadView, WriteView},
@@ -43,7 +44,7 @@ use crate::{
 /// The maximum number of operations in a request (limit `batch_operations`).
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations of one batch that run concurrently.
-const IN_FLIGHT_MAX: usize = 32;
+const IN_FLIGHT_MAX: usize = 128;
 /// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`). It is half of the
 /// smallest memory for answers, so a client that does not read leaves room for others.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -261,6 +262,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     }
     let timeout_ms = target::parse_timeout_ms(batch.timeout.as_deref())?;
     detect_disconnect(&web).await;
+    let batcher = Batcher::new(web.host.clone(), principal.clone());
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
         all: Vec::new(),
@@ -271,15 +273,18 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
-        while waiting.len() < IN_FLIGHT_MAX
+        // Operations that each took the place of one that has ended would start alone.
+        let refills = waiting.len() <= IN_FLIGHT_MAX / 2;
+        while refills
+            && waiting.len() < IN_FLIGHT_MAX
             && expected_bytes < room
             && let Some(operation) = operations.next()
         {
-            let (begun, answer) = start_operation(&web, &principal, operation, timeout_ms);
+            let (begun, answer) = start_operation(&web, &batcher, operation, timeout_ms);
             expected_bytes += begun.expected_bytes;
             waiting.push_back(answer.map(|answer| (begun, answer)));
         }
-        let Some((begun, answer)) = waiting.next().await else {
+        let Some((begun, answer)) = batcher.run(waiting.next()).await else {
             break;
         };
         expected_bytes -= begun.expected_bytes;
@@ -297,11 +302,8 @@ struct Results {
 
 impl Results {
     fn push(&mut self, web: &HttpFrontend, begun: PendingOperation, answer: Answer) {
-        let (mut answer, op_id) =
+        let (answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
-        Buffers::refuse_if_no_room(self.held.pool(), &mut answer, usize::MAX, |limit| {
-            web.host.metrics.count_refused(limit);
-        });
         let bucket = &begun.bucket;
         let key = &begun.key;
         let (status, mut json) = match answer {
@@ -383,7 +385,7 @@ fn error_result(error: ErrorBody) -> (StatusCode, Value) {
 /// Translates an operation. The future carries it out.
 fn start_operation(
     web: &HttpFrontend,
-    principal: &Principal,
+    batcher: &Batcher,
     operation: BatchOperation,
     timeout_ms: u32,
 ) -> (PendingOperation, impl Future<Output = Answer>) {
@@ -400,15 +402,20 @@ fn start_operation(
         expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.estimate(&valid.request)),
     };
     let answer = async move {
+        let principal = &batcher.from;
         let mut request = translated?.prepare_request(web, principal).await?;
         let _permit = web.admit(&mut request, principal).await?;
-        let pending = web.host.submit_request(request, principal);
+        let pending = batcher.submit(request).await;
         let op_id = pending.op_id();
         // A request remains without an answer only if the node stops.
         let response = web.await_response(pending).await.unwrap_or_else(|| {
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });
+        // The answer counts as memory while it waits for the earlier ones.
+        let buffers = &web.host.buffers;
+        let pool = buffers.answers.of(&principal.name);
+        let response = buffers.charge_response(&principal.name, &pool, response, &web.host.metrics);
         Ok((response, op_id))
     };
     (begun, answer)

@@ -148,7 +148,7 @@ fn add_key_operations(api: &mut Api) {
         "post",
         "/kv/_batch",
         "batch",
-        "Runs up to 1,000 independent reads and writes",
+        "Runs up to 1,000 independent reads and writes, which share messages and syncs",
     )
     .body::<BatchBody>()
     .response(

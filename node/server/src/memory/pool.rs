@@ -272,10 +272,6 @@ impl BytePool {
 }
 
 impl ByteLease {
-    pub(crate) fn pool(&self) -> &BytePool {
-        &self.pool
-    }
-
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }

@@ -36,7 +36,7 @@ const PAGE_PARTS: usize = 8;
 
 /// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
 /// would be no faster, and the requests of other clients would time out behind them.
-const SHARED_STEPS_MAX: usize = 256;
+const SHARED_STEPS_MAX: usize = 512;
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {

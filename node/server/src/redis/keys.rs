@@ -1,5 +1,7 @@
-//! Runs one task for each key with waiting Redis commands. The task drives the key's `KeyQueue`, and
-//! passes the queue's requests to the node.
+//! Drives a `KeyQueue` for each key with waiting Redis commands, and passes its requests to the node.
+//!
+//! A queue has a task of its own. But the queues that a command on many keys opens share a task, which sends
+//! their requests in batches.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map},
@@ -8,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_core::message::Principal;
 use quorate_redis::{
     Env,
@@ -23,7 +26,7 @@ use quorate_wire::{
 };
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
 
@@ -34,13 +37,21 @@ use super::{
     quotas::{Quotas, SlowPermit, deadline, try_reserve_replies},
 };
 use crate::{
-    host::Host,
-    memory::pool::{ByteLease, Permits},
+    host::{Host, batcher::Batcher},
+    memory::pool::{ByteLease, Permit, Permits},
     net::buffers::refuse_for_memory,
 };
 
 /// How long a bucket's settings are cached.
 const SETTINGS_TTL: Duration = Duration::from_secs(5);
+
+/// The most queues that share a task, and so a thread.
+const QUEUES_PER_TASK: usize = 64;
+/// How long a step of a command on many keys waits for the memory of its read. It mostly waits for the
+/// command's other steps, and its failure would leave the command half done.
+const STEP_MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// The pause before such a step asks for memory again.
+const STEP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
@@ -70,9 +81,26 @@ struct ReplySender {
     caller: Arc<RedisCaller>,
     sender: oneshot::Sender<Outcome>,
     held: ByteLease,
+    /// For a step of a command on many keys: until when it waits for memory.
+    waits_until: Option<Instant>,
     /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
     ttl_ms: Option<u64>,
     value_bytes_max: usize,
+}
+
+/// A queue that no task drives yet.
+type NewQueue = (BucketAndKey, KeyQueue<ReplySender>);
+
+/// Separates the node's errors from its other answers. `None` means that the node has stopped.
+fn into_result(answer: Option<Response>) -> Result<Response, ErrorBody> {
+    match answer {
+        Some(Response::Error(error)) => Err(error),
+        Some(response) => Ok(response),
+        None => {
+            let message = "the node stops; the command may have been carried out";
+            Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+        }
+    }
 }
 
 /// Returns the error for a response that does not fit its request.
@@ -129,13 +157,61 @@ impl KeyQueues {
         caller: &RedisCaller,
         request: Request,
     ) -> Result<Response, ErrorBody> {
+        let _permit = self.admit(caller).await?;
+        self.send_request_as(&caller.principal(), request).await
+    }
+
+    async fn admit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
         let permit = timeout(
             Duration::from_millis(TIMEOUT_MS.into()),
             self.requests.acquire(&caller.user),
         );
         let refused = |_| refuse_for_memory(Limit::RequestsInFlight, &self.host.metrics);
-        let _permit = permit.await.map_err(refused)?;
-        self.send_request_as(&caller.principal(), request).await
+        permit.await.map_err(refused)
+    }
+
+    /// Sends the request of a queue whose oldest submission is `first`.
+    async fn send_for_queue(
+        &self,
+        queue_key: &BucketAndKey,
+        caller: &RedisCaller,
+        first: Option<&ReplySender>,
+        batcher: Option<&Batcher>,
+        mut request: Request,
+    ) -> Result<Response, ErrorBody> {
+        // Another user's commands may have joined the queue, and must not use the opener's quotas.
+        let batcher = batcher.filter(|batcher| batcher.from.name == caller.user);
+        let step =
+            first.filter(|first| first.waits_until.is_some() && matches!(request, Request::Get(_)));
+        loop {
+            let again = step.map(|step| (step, request.clone()));
+            let answer = if let Some(batcher) = batcher {
+                let _permit = self.admit(caller).await?;
+                into_result(batcher.reserve_and_submit(request).await.ok())
+            } else {
+                self.send_request(caller, request).await
+            };
+            let lacks_memory = answer
+                .as_ref()
+                .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
+            match again {
+                Some((step, again)) if lacks_memory && self.may_wait(queue_key, step) => {
+                    request = again
+                }
+                Some(_) | None => return answer,
+            }
+            sleep(STEP_BACKOFF).await;
+        }
+    }
+
+    /// True if a step may wait longer for memory: its reply is still wanted, and it holds up no other user.
+    fn may_wait(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
+        let inner = self.inner();
+        let mut later = inner.arrived.get(queue_key).into_iter().flatten();
+        step.waits_until.is_some_and(|until| Instant::now() < until)
+            && !step.sender.is_closed()
+            && !step.caller.left.is_cancelled()
+            && later.all(|job| job.waiter.caller.user == step.caller.user)
     }
 
     /// Like [`send_request`](Self::send_request), for a request that waits for a change. The node limits
@@ -162,14 +238,7 @@ impl KeyQueues {
         user: &Principal,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        match self.host.reserve_and_submit(request, user).await {
-            Ok(Response::Error(error)) => Err(error),
-            Ok(response) => Ok(response),
-            Err(_) => {
-                let message = "the node stops; the command may have been carried out";
-                Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
-            }
-        }
+        into_result(self.host.reserve_and_submit(request, user).await.ok())
     }
 
     /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
@@ -182,6 +251,56 @@ impl KeyQueues {
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
     ) -> oneshot::Receiver<Outcome> {
+        let (answers, opened) = self.enqueue(caller, database, name, steps, watched, None);
+        if let Some(opened) = opened {
+            self.tasks
+                .spawn(self.clone().run_queue(opened, caller.clone(), None));
+        }
+        answers
+    }
+
+    /// Like [`submit`](Self::submit) for each step, but the requests for idle keys share messages and syncs.
+    pub(super) fn submit_many(
+        self: &Arc<Self>,
+        caller: &Arc<RedisCaller>,
+        database: &Database,
+        steps: impl Iterator<Item = (Name, KeyCommand)>,
+    ) -> Vec<oneshot::Receiver<Outcome>> {
+        let waits_until = Some(Instant::now() + STEP_MEMORY_WAIT);
+        let (answers, opened): (Vec<_>, Vec<_>) = steps
+            .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, waits_until))
+            .unzip();
+        let mut opened = opened.into_iter().flatten().peekable();
+        while opened.peek().is_some() {
+            let group = opened.by_ref().take(QUEUES_PER_TASK).collect();
+            self.tasks
+                .spawn(self.clone().run_queues(group, caller.clone()));
+        }
+        answers
+    }
+
+    async fn run_queues(self: Arc<Self>, group: Vec<NewQueue>, opener: Arc<RedisCaller>) {
+        let batcher = Batcher::new(self.host.clone(), opener.principal());
+        let queues = FuturesUnordered::new();
+        for queue in group {
+            queues.push(
+                self.clone()
+                    .run_queue(queue, opener.clone(), Some(&batcher)),
+            );
+        }
+        batcher.run(queues.count()).await;
+    }
+
+    /// Adds a submission to its key's queue. Also returns the queue if it is new; the caller must run it.
+    fn enqueue(
+        &self,
+        caller: &Arc<RedisCaller>,
+        database: &Database,
+        name: Name,
+        steps: Vec<KeyCommand>,
+        watched: Option<u64>,
+        waits_until: Option<Instant>,
+    ) -> (oneshot::Receiver<Outcome>, Option<NewQueue>) {
         let (sender, answers) = oneshot::channel();
         let held = caller.replies.charge(0);
         let job = Submission {
@@ -189,6 +308,7 @@ impl KeyQueues {
                 caller: caller.clone(),
                 sender,
                 held,
+                waits_until,
                 ttl_ms: database.ttl_ms,
                 value_bytes_max: database.value_bytes_max,
             },
@@ -210,11 +330,10 @@ impl KeyQueues {
                     |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.held, bytes),
                 );
                 vacant.insert(vec![job]);
-                self.tasks
-                    .spawn(self.clone().run_queue(queue_key, queue, caller.clone()));
+                return (answers, Some((queue_key, queue)));
             }
         }
-        answers
+        (answers, None)
     }
 
     /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
@@ -255,9 +374,9 @@ impl KeyQueues {
     /// Runs the queued Redis commands of one key until none is left.
     async fn run_queue(
         self: Arc<Self>,
-        queue_key: BucketAndKey,
-        mut queue: KeyQueue<ReplySender>,
+        (queue_key, mut queue): NewQueue,
         opener: Arc<RedisCaller>,
+        batcher: Option<&Batcher>,
     ) {
         let mut env = Env::new(self.random());
         let mut answer = None;
@@ -320,9 +439,10 @@ impl KeyQueues {
                     {
                         request = queue.read_again().unwrap_or(request);
                     }
-                    let caller = queue.first().map_or(&opener, |first| &first.caller).clone();
+                    let first = queue.first();
+                    let caller = first.map_or(&opener, |first| &first.caller);
                     Some(
-                        self.send_request(&caller, request)
+                        self.send_for_queue(&queue_key, caller, first, batcher, request)
                             .await
                             .unwrap_or_else(Response::Error),
                     )

@@ -15,7 +15,10 @@ use quorate_redis::{
     resp::{Reply, Words, detached, held_by},
 };
 use quorate_wire::Name;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -24,7 +27,7 @@ use super::{
     frontend::RedisFrontend,
     keys::Database,
     order::Footprint,
-    outbox::{Disconnect, Outbox, PendingReply, Stalls, await_single_reply},
+    outbox::{Disconnect, Outbox, Outcome, PendingReply, Stalls, await_single_reply},
     pubsub::Subscriber,
     rights,
     scripts::SlowTime,
@@ -413,7 +416,7 @@ impl RedisSession {
     /// step after an error, or when time or memory is used up. The replies then contain an error.
     pub(super) async fn run_steps(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let mut replies = Vec::new();
-        let mut receivers = VecDeque::new();
+        let mut receivers: VecDeque<oneshot::Receiver<Outcome>> = VecDeque::new();
         let mut bytes = 0;
         let mut has_failed = false;
         let mut permits = Vec::new();
@@ -426,24 +429,27 @@ impl RedisSession {
             .answers
             .of(&self.caller.user)
             .charge(0);
+        // Steps start in groups, which share messages and syncs: once half of the last ones have ended.
+        let mut refill_at = 0;
         loop {
             let width = (self.frontend.pipeline_window() / COMMAND_BYTES).min(STEPS_MAX);
-            while !has_failed && receivers.len() < width && steps.len() > 0 {
-                if receivers.len() >= OWN_STEPS + permits.len() {
-                    let Ok(permit) = self.frontend.steps.try_acquire() else {
-                        break;
-                    };
-                    permits.push(permit);
-                }
-                let (name, step) = steps.next().expect("a step is left");
-                writes |= step.writes;
-                receivers.push_back(self.frontend.keys.submit(
-                    &self.caller,
-                    database,
-                    name,
-                    vec![step],
-                    None,
-                ));
+            if !has_failed && receivers.len() <= refill_at && steps.len() > 0 {
+                let wanted = width.min(receivers.len() + steps.len());
+                let lacking = wanted.saturating_sub(OWN_STEPS + permits.len());
+                permits.extend((0..lacking).map_while(|_| self.frontend.steps.try_acquire().ok()));
+                let count = wanted
+                    .min(OWN_STEPS + permits.len())
+                    .saturating_sub(receivers.len());
+                let group = steps
+                    .by_ref()
+                    .take(count)
+                    .inspect(|(_, step)| writes |= step.writes);
+                receivers.extend(
+                    self.frontend
+                        .keys
+                        .submit_many(&self.caller, database, group),
+                );
+                refill_at = receivers.len() / 2;
             }
             permits.truncate(receivers.len().saturating_sub(OWN_STEPS));
             let Some(oldest) = receivers.pop_front() else {

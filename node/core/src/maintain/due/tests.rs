@@ -1,7 +1,10 @@
 //! Tests of the table of due work, on a node whose scrub rests.
 
 use super::*;
-use crate::{node::fixture::Fixture, storage::gap::Gap};
+use crate::{
+    node::fixture::Fixture,
+    storage::{Command, gap::Gap},
+};
 
 /// Returns a node whose cursors have passed the present, with a value that expires in a second.
 fn with_session() -> Fixture {
@@ -94,4 +97,27 @@ fn tombstones_are_counted_as_they_come_and_after_a_restart() {
     fixture.restart();
     fixture.pass(3_000);
     assert_eq!(fixture.node.view().tombstones().0, 600);
+}
+
+#[test]
+fn more_keys_than_any_queue_holds_expire_and_are_collected_in_batches() {
+    let keys = gc::WAITING_MAX + 2_000;
+    let mut fixture = Fixture::new(1);
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::from_secs(20);
+    fixture.pass(3_000);
+    for key in 0..keys {
+        fixture.put(&key.to_string(), |write| write.ttl_ms = Some(1_000));
+    }
+    assert_eq!(fixture.table(Table::Due).len(), keys);
+    fixture.store_log = Some(Vec::new());
+    for _ in 0..3_400 {
+        fixture.pass(100);
+        assert!(fixture.node.view().tombstones().1 <= gc::WAITING_MAX);
+    }
+    assert!(fixture.table(Table::Objects).is_empty() && fixture.table(Table::Due).is_empty());
+    let commands = fixture.store_log.iter().flatten();
+    let writes = commands
+        .filter(|command| matches!(command, Command::Write { .. }))
+        .count();
+    assert!(writes < keys / 10, "{writes} writes");
 }
