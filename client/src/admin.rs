@@ -24,9 +24,9 @@ pub use quorate_ring::{BadCounts, Phase, PlacementRule, SiteCounts, Target};
 pub use quorate_wire::{
     AccessChange, AccessReply, AccessRules, BadCredentialId, BucketInfo, BucketPlacement,
     ClusterStatus, CompactionStatus, CopyState, CredentialId, CredentialUse, Explanation, Grant,
-    HintStatus, HintsReport, IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus,
-    PlanMove, PlanNode, RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, SiteLag,
-    StagedChange, Subject, TermKind, TransferRow, UnderReplicated,
+    HintStatus, HintsReport, IndexBuild, IndexInfo, JobKind, JobProgress, Mode, NodeJob, NodeState,
+    NodeStatus, PairStatus, PlanMove, PlanNode, RepairReport, ReplicaReport, RingPlan, RingStatus,
+    ScrubStatus, SiteLag, StagedChange, Subject, TermKind, TransferRow, UnderReplicated,
     bulk_load::{BulkLoad, BulkLoads, KeptContents},
 };
 use quorate_wire::{
@@ -386,6 +386,20 @@ impl Admin {
     /// Returns the progress of each node's compaction.
     pub async fn compactions(&self) -> Result<Vec<CompactionStatus>> {
         maintain!(self, Compact { start: false })
+    }
+
+    /// Returns the least percentage of a busy node's time that rebuilds, ring changes and hints get.
+    pub async fn transfer_share(&self) -> Result<u8> {
+        maintain!(self, TransferShare { percent: None })
+    }
+
+    /// Sets the [transfer share](Self::transfer_share) of all nodes, 1 to 100, and returns it. Running
+    /// transfers go on at the new pace.
+    pub async fn set_transfer_share(&self, percent: u8) -> Result<u8> {
+        let request = MaintenanceRequest::TransferShare {
+            percent: Some(percent),
+        };
+        ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => percent)
     }
 
     /// Returns which nodes keep hints, and for whom.

@@ -47,7 +47,7 @@ pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{IdParts, Writers};
-pub use progress::JobProgress;
+pub use progress::{JobKind, JobProgress, NodeJob};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{version::Version, words::words};
+use super::{progress::JobProgress, version::Version, words::words};
 
 /// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +49,11 @@ pub enum MaintenanceRequest {
         /// The ids of the records, from a [`QuarantinePage`].
         ids: Vec<Bytes>,
     },
+    /// Reports the least share of a busy node's time that rebuilds, ring changes and hints get.
+    TransferShare {
+        /// First sets it for the whole cluster: 1 to 100.
+        percent: Option<u8>,
+    },
     /// Makes a node refuse clients, or serve them again.
     Drain {
         /// The name of the node.
@@ -76,6 +81,8 @@ pub enum MaintenanceReply {
     Quarantine(QuarantinePage),
     /// The number of records deleted from the quarantine.
     Discard(u64),
+    /// The share in percent.
+    TransferShare(u8),
     /// The node has started or ended draining.
     Drain,
 }
@@ -264,6 +271,8 @@ pub struct ScrubStatus {
     pub damaged: u64,
     /// Milliseconds since the last scrub pass ended.
     pub ended_ms_ago: Option<u64>,
+    /// The rate and the time left of the running pass.
+    pub progress: Option<JobProgress>,
 }
 
 /// The progress of the compaction that an operator has requested of one node.

@@ -11,6 +11,7 @@ use super::{
     feed::FeedReply,
     maintenance::MaintenanceReply,
     name::Name,
+    progress::{JobProgress, NodeJob},
     query::QueryReply,
     ring::{RingPlan, RingStatus},
     version::Version,
@@ -365,6 +366,9 @@ pub struct NodeStatus {
     /// The indexes that the node has not built yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub building: Vec<IndexBuild>,
+    /// The other long jobs that run on the node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<NodeJob>,
 }
 
 /// How far a node and its partners in another site may differ.
@@ -396,8 +400,8 @@ pub struct IndexBuild {
     pub bucket: String,
     /// Name of the index.
     pub index: String,
-    /// How much of its token space the node has read, 0 to 99.
-    pub percent: u8,
+    /// How far the build has come.
+    pub progress: JobProgress,
 }
 
 impl NodeStatus {

@@ -3,6 +3,8 @@
 use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
+use super::progress::JobProgress;
+
 /// A query or change of the ring. Changes are staged first; a commit applies all of them together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -190,6 +192,9 @@ pub struct TransferRow {
     pub bytes: u64,
     /// True if the member no longer stores records of partitions that it does not own.
     pub clean: bool,
+    /// The progress of the transfers, or else of the cleanup, while they run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<JobProgress>,
 }
 
 /// The state of the ring: the answer to every ring request but `Plan`.

@@ -5,4 +5,5 @@ pub(crate) mod indexed_queue;
 pub mod key;
 pub mod limits;
 pub mod quorum;
+pub mod transfer_share;
 pub mod versions;

@@ -84,6 +84,13 @@ pub(crate) enum RingCommand {
     /// Show the progress of a ring change.
     #[command(after_help = examples(&["ring transfers --watch"]))]
     Transfers(ring::TransfersArgs),
+    /// Show or set how much of a busy node's time rebuilds, ring changes and hints get at least.
+    #[command(after_help = examples(&["ring transfer-share", "ring transfer-share 50"]))]
+    TransferShare {
+        /// The new share for all nodes, 1 to 100; a new cluster has 25. Running transfers go on.
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
+        percent: Option<u8>,
+    },
     /// Wait until no ring change is running; --timeout sets the limit.
     #[command(after_help = examples(&["ring wait --timeout 1h"]))]
     Wait,
@@ -131,6 +138,7 @@ impl RingCommand {
             Self::Unstage => ring::cancel(client, RingRequest::Unstage, out).await,
             Self::Abort => ring::cancel(client, RingRequest::Abort, out).await,
             Self::Transfers(transfers) => transfers.run(client, out).await,
+            Self::TransferShare { percent } => ring::transfer_share(client, *percent, out).await,
             Self::Wait => ring::wait(client, timeout, out).await,
             Self::Other(_) => Ok(()),
         }

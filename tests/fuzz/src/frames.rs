@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
 use quorate_core::message::{
-    Message, handoff::Handoff, hint::HintMessage, strong::StrongRequest, sync::TreeMessage, wire,
+    Message, hint::HintMessage, strong::StrongRequest, sync::TreeMessage, wire,
 };
 use quorate_wire::{
     Frame, FrameError, FrameReader, Hello, Request, Response, decode_body,
@@ -138,12 +138,13 @@ fn repair_checksums(message: &mut Message) {
         | Message::Hint {
             body: HintMessage::Store { key, record, .. },
             ..
-        }
-        | Message::Handoff {
-            request: Handoff { key, record, .. },
-            ..
         } => {
             *record = record::with_checksums(key, record);
+        }
+        Message::Handoff { request, .. } => {
+            for sent in &mut request.records {
+                sent.record = record::with_checksums(&sent.key, &sent.record);
+            }
         }
         Message::Tree {
             body: TreeMessage::Push { records, .. },

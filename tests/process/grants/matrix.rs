@@ -112,7 +112,9 @@ fn timed<T>(
 }
 
 fn operator_rows() -> [Vec<(Need, Request)>; 4] {
-    use MaintenanceRequest::{Compact, Discard, Drain, Hints, Quarantine, Repair, Scrub, Verify};
+    use MaintenanceRequest::{
+        Compact, Discard, Drain, Hints, Quarantine, Repair, Scrub, TransferShare, Verify,
+    };
 
     let name = || "redis".to_owned();
     let bucket = rows! { BucketRequest:
@@ -138,6 +140,10 @@ fn operator_rows() -> [Vec<(Need, Request)>; 4] {
         Compact { .. } => [(Login, Compact { start: false }), (Admin, Compact { start: true })],
         Verify { .. } => [(Admin, Verify { after: None })],
         Hints => [(Login, Hints)],
+        TransferShare { .. } => [
+            (Login, TransferShare { percent: None }),
+            (Admin, TransferShare { percent: Some(25) }),
+        ],
         Quarantine { .. } => [(Admin, Quarantine { node: name(), after: None })],
         Discard { .. } => [(Admin, Discard { node: name(), ids: Vec::new() })],
         Drain { .. } => [(Admin, Drain { node: name(), on: false })],

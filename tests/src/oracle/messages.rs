@@ -40,7 +40,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 struct Taken {
     /// The newest ring epoch that the sender or the receiver knew when the write arrived.
-    known: Option<RingEpoch>,
+    known: RingEpoch,
     token: u64,
     /// Set if the node must refuse the write because it was read before the node lost its data directory.
     /// Holds the lowest GC epoch that the node may accept.
@@ -49,6 +49,9 @@ struct Taken {
     /// acknowledgements already sent.
     sound: u32,
 }
+
+/// The sender and the id of a request, and the position of a record in it.
+type RecordInRequest = (NodeId, RpcId, usize);
 
 /// What the oracle knows of a node's process between one start and the next crash.
 #[derive(Debug, Default)]
@@ -59,7 +62,7 @@ struct Life {
     /// True if the process started on a data directory whose outdated records were not all set aside
     /// (quarantined) yet.
     quarantining: bool,
-    taken: BTreeMap<(NodeId, RpcId), Taken>,
+    taken: BTreeMap<RecordInRequest, Taken>,
     /// For each replication request that the process has sent: the GC epoch that the request last carried.
     sent: BTreeMap<RpcId, GcEpoch>,
 }
@@ -127,8 +130,7 @@ impl World {
         if let Message::Announced(_) = message {
             self.message_oracle.life(node).heard = true;
         }
-        // A handoff counts for no quorum, so its receipt may cross a ring change.
-        let (id, epoch, key, gc_epoch) = if let Message::Replicate {
+        if let Message::Replicate {
             id,
             epoch,
             key,
@@ -136,12 +138,29 @@ impl World {
             ..
         } = message
         {
-            (id, Some(*epoch), key, gc_epoch)
-        } else if let Message::Handoff { id, request, .. } = message {
-            (id, None, &request.key, &request.gc_epoch)
-        } else {
-            return;
-        };
+            self.record_taken(node, (from, *id, 0), *epoch, key.token, *gc_epoch);
+        } else if let Message::Handoff { id, epoch, request } = message {
+            for (position, sent) in request.records.iter().enumerate() {
+                self.record_taken(
+                    node,
+                    (from, *id, position),
+                    *epoch,
+                    sent.key.token,
+                    sent.gc_epoch,
+                );
+            }
+        }
+    }
+
+    /// Records that a node is asked to store a record.
+    fn record_taken(
+        &mut self,
+        node: usize,
+        asked: RecordInRequest,
+        epoch: RingEpoch,
+        token: u64,
+        gc_epoch: GcEpoch,
+    ) {
         let process = &self.processes[node];
         let Some(config) = process
             .machine
@@ -150,9 +169,7 @@ impl World {
         else {
             return;
         };
-        if epoch.is_some_and(|epoch| {
-            epoch < config.epoch && !config.admits(epoch, Token::new(key.token))
-        }) {
+        if epoch < config.epoch && !config.admits(epoch, Token::new(token)) {
             return;
         }
         // A node that lost its data directory must refuse records that were read before the loss. Skip this
@@ -163,11 +180,11 @@ impl World {
             .lost(process.id)
             .filter(|_| !self.options.extras.clone);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
-        let least = least.filter(|least| config.suspends(process.id) && gc_epoch < least);
-        let known = epoch.map(|epoch| config.epoch.max(epoch));
+        let least = least.filter(|least| config.suspends(process.id) && gc_epoch < *least);
+        let known = config.epoch.max(epoch);
         let new = Taken {
             known,
-            token: key.token,
+            token,
             too_old: None,
             sound: 0,
         };
@@ -175,7 +192,7 @@ impl World {
             .message_oracle
             .life(node)
             .taken
-            .entry((from, *id))
+            .entry(asked)
             .or_insert(new);
         taken.known = taken.known.max(known);
         taken.too_old = taken.too_old.or(least);
@@ -213,9 +230,14 @@ impl World {
             Message::Replicated {
                 id,
                 verdict: Verdict::Durable | Verdict::Stored,
-            } => self.receipt(node, machine.view().config(), to, *id),
-            Message::Receipt { id, reply } if reply.verdict == Verdict::Durable => {
-                self.receipt(node, machine.view().config(), to, *id)
+            } => self.receipt(node, machine.view().config(), (to, *id, 0)),
+            Message::Receipt { id, reply } => {
+                let verdicts = reply.verdicts.iter().enumerate();
+                verdicts
+                    .filter(|(_, (verdict, _))| *verdict == Verdict::Durable)
+                    .try_for_each(|(position, _)| {
+                        self.receipt(node, machine.view().config(), (to, *id, position))
+                    })
             }
             Message::Forwarded { response, .. } => {
                 self.counters.record_answer(response);
@@ -279,10 +301,8 @@ impl World {
         &mut self,
         node: usize,
         config: &ClusterConfig,
-        sender: NodeId,
-        id: RpcId,
+        asked: RecordInRequest,
     ) -> CheckResult {
-        let asked = (sender, id);
         self.speaks(node, config, "gives a receipt")?;
         let known = &mut self.message_oracle.life(node).taken;
         let Some(taken) = known.get(&asked).copied() else {
@@ -294,11 +314,8 @@ impl World {
             taken.sound -= 1;
         }
         let name = &self.processes[node].name;
-        if let Some(known) = taken.known
-            && known < config.epoch
-            && config.fences(Token::new(taken.token))
-        {
-            return Err(receipts::across(name, known, config.epoch, self.now));
+        if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
+            return Err(receipts::across(name, taken.known, config.epoch, self.now));
         }
         match taken.too_old.filter(|_| taken.sound == 0) {
             Some(least) => Err(age::too_old(name, least, self.now)),

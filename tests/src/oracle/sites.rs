@@ -319,7 +319,9 @@ impl World {
                 vec![key]
             }
             Message::Replicate { key, .. } => vec![key],
-            Message::Handoff { request, .. } => vec![&request.key],
+            Message::Handoff { request, .. } => {
+                request.records.iter().map(|sent| &sent.key).collect()
+            }
             Message::RangePage { page, .. } => {
                 transferred = page
                     .iter()

@@ -26,7 +26,7 @@ const SECOND: u64 = 1_000_000_000;
 /// The most records that are damaged before the final scrub.
 const DAMAGED_MAX: usize = 6;
 
-/// An operator who drains random nodes, and puts them back into service.
+/// An operator who drains random nodes, puts them back into service, and changes the transfer share.
 #[derive(Debug)]
 pub(crate) struct Drains {
     rng: Rng,
@@ -50,6 +50,10 @@ impl Drains {
     }
 
     fn request(&mut self) -> Request {
+        if self.rng.chance(200_000) {
+            let percent = Some(*self.rng.pick(&[1, 25, 100]));
+            return MaintenanceRequest::TransferShare { percent }.within(3_000);
+        }
         let on = *self.rng.pick(&[true, false, false]);
         let node = format!("n{}", 1 + self.rng.index(self.nodes));
         MaintenanceRequest::Drain { node, on }.within(3_000)

@@ -80,7 +80,11 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Forward(ForwardRequest { id, write, .. }) => name(1, *id, &write.op_id),
         Message::Forwarded { id, .. } => name(2, *id, &[]),
         Message::Replicate { id, record, .. } => name(3, *id, record),
-        Message::Handoff { id, request, .. } => name(60, *id, &request.record),
+        Message::Handoff { id, request, .. } => name(
+            60,
+            *id,
+            request.records.first().map_or(&[][..], |sent| &sent.record),
+        ),
         Message::Receipt { id, .. } => name(61, *id, &[]),
         Message::Replicated { id, .. } => name(4, *id, &[]),
         Message::BaseMissing { id, key } => name(34, *id, &key.key),
@@ -204,8 +208,16 @@ pub fn weight(message: &Message) -> usize {
                 .sum(),
             Message::Tree { body, .. } => body.weight(),
             Message::Hint { body, .. } => body.weight(),
-            Message::Handoff { request, .. } => request.key.key.len() + request.record.len(),
-            Message::Receipt { reply, .. } => 26 * reply.clock.len(),
+            Message::Handoff { request, .. } => request
+                .records
+                .iter()
+                .map(|sent| sent.key.key.len() + sent.record.len())
+                .sum(),
+            Message::Receipt { reply, .. } => reply
+                .verdicts
+                .iter()
+                .map(|(_, clock)| 26 * clock.len())
+                .sum(),
             Message::Maintenance { body, .. } => body.weight(),
             _ => HEAD_BYTES,
         }

@@ -117,6 +117,7 @@ impl<'a> Right<'a> {
             } => bucket.as_deref().map_or(Self::PUBLIC, Self::read),
             MaintenanceRequest::Scrub { start: false }
             | MaintenanceRequest::Compact { start: false }
+            | MaintenanceRequest::TransferShare { percent: None }
             | MaintenanceRequest::Hints => Self::PUBLIC,
             MaintenanceRequest::Repair { start: true, .. }
             | MaintenanceRequest::Scrub { start: true }
@@ -124,6 +125,7 @@ impl<'a> Right<'a> {
             | MaintenanceRequest::Verify { .. }
             | MaintenanceRequest::Quarantine { .. }
             | MaintenanceRequest::Discard { .. }
+            | MaintenanceRequest::TransferShare { percent: Some(_) }
             | MaintenanceRequest::Drain { .. } => Self::ADMIN,
         }
     }

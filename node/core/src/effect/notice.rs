@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit, Response};
 
@@ -78,7 +79,7 @@ pub(crate) enum InternalEvent {
     /// A transfer is complete.
     Pulled(OpHandle),
     /// A handoff has ended.
-    HandoffEnded(OpHandle, HandoffOutcome),
+    HandoffEnded(OpHandle, HandoffEnd),
     /// A peer that was out of reach answers again.
     Reached(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no
@@ -93,6 +94,15 @@ pub(crate) enum InternalEvent {
     LossEnding(Loss, Vec<Write>),
     /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
     Unsettled(RecordKey),
+}
+
+/// How the handoff of a page has ended.
+#[derive(Debug)]
+pub(crate) struct HandoffEnd {
+    /// In the order of the page's records.
+    pub(crate) outcomes: Vec<HandoffOutcome>,
+    /// When the governor allows the next page.
+    pub(crate) next_page: Instant,
 }
 
 /// How the handoff of one record has ended.

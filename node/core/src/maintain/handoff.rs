@@ -1,10 +1,11 @@
-//! Handoff: moves one record from a node that does not own it to its owners.
+//! Handoff: moves a page of records from a node that does not own them to their owners.
 //!
-//! The record is a hint, or was left behind by a ring change. The holder sends it, and deletes its copy once
-//! every recipient has returned a receipt that proves the record durable there. If the copy or the ring
-//! changes before that, or a recipient refuses, the copy stays for a later handoff.
+//! The records are hints, or were left behind by a ring change. The holder sends each recipient its records
+//! in one message. It deletes a copy once every recipient's receipt proves the record durable there. If the
+//! copy or the ring changes before that, or a recipient refuses, that copy stays for a later handoff. The
+//! deletions of a page share a write of the store.
 //!
-//! `receive` is the owner's side, and `window` limits how many handoffs run at once.
+//! `receive` is the owner's side, and `window` limits the size and the number of pages.
 //!
 //! Not decided here: which records are handed off, and when (`hints`, `rebalance::cleanup`).
 
@@ -13,7 +14,7 @@ pub(crate) mod receive;
 mod tests;
 pub(crate) mod window;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -22,25 +23,31 @@ use quorate_wire::Limit;
 
 use crate::{
     cluster::Cluster,
-    effect::notice::{HandoffOutcome, InternalEvent, Notice},
+    effect::notice::{HandoffEnd, HandoffOutcome, InternalEvent, Notice},
     message::{
         Verdict,
-        handoff::{Handoff, Receipt},
+        handoff::{Handoff, HandoffRecord},
     },
-    model::versions::VersionSet,
-    replica::{Done, Held, Job, Location, OpHandle, Refusal},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{Clock, VersionSet},
+    },
+    replica::{Caller, Done, Held, Job, Location, OpHandle, Refusal, hash::Hasher},
     runtime::{
         context::Cx,
         gather::Gather,
+        governor::{PageWork, SHARE_ALL},
         operation::{Flow, Input, Operation, Reply},
         resend::Resend,
     },
     storage::{RecordKey, format, gc_epochs::slot_of},
 };
 
-/// How long the handoff of a hint may take. The hints for other nodes wait meanwhile.
+/// A page takes no further record once it has this many bytes.
+pub(crate) const PAGE_BYTES: usize = 256 << 10;
+/// How long a step of the handoff of hints may take. The hints for other nodes may wait meanwhile.
 const HINT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the handoff of another record may take. A failure costs one more scan of the store.
+/// How long a step of another handoff may take. A failure costs one more scan of the store.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the nodes that must have a copy on disk before its holder may delete it. That is a hint's
@@ -68,162 +75,343 @@ pub(crate) fn recipients(
     (!owners.is_empty()).then_some(owners)
 }
 
-/// The handoff of one record. It ends with [`InternalEvent::HandoffEnded`].
+/// Returns the hash by which an owner recognises a record that it has already.
+pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> u64 {
+    Hasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key.store_key(), record)
+}
+
+/// The handoff of one page. It ends with [`InternalEvent::HandoffEnded`].
 #[derive(Debug)]
 pub(crate) struct HandoffOp {
     handle: OpHandle,
-    location: Location,
-    /// The stored bytes that are handed off. The replica deletes the copy only if it still equals them.
-    record: Bytes,
+    hint_for: Option<NodeId>,
+    copies: Vec<HeldCopy>,
     step: HandoffStep,
-    /// For each recipient that has answered, the limit for which it has refused, if any.
-    receipts: Gather<Handoff, Option<Limit>>,
+    /// The number of local reads or removals that have not ended.
+    open_jobs: usize,
+    receipts: Gather<Handoff, ()>,
+    /// The lowest share of time that a recipient has granted.
+    peer_share: u32,
+    begun: Instant,
     deadline: Instant,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HandoffStep {
     Reading,
-    /// Holds the versions that each receipt must confirm.
-    Sending(VersionSet),
-    /// Holds the outcome to report once the copy is gone.
-    Deleting(HandoffOutcome),
+    Sending,
+    Removing,
+}
+
+/// This node's copy of one record of the page.
+#[derive(Debug)]
+struct HeldCopy {
+    /// The replica deletes the copy only if it still has these bytes.
+    read: HandoffRecord,
+    /// What each receipt must confirm.
+    versions: VersionSet,
+    recipients: Vec<NodeId>,
+    /// `None` until all receipts are in, or something else has decided.
+    fate: Option<Fate>,
+}
+
+#[derive(Debug)]
+enum Fate {
+    Keep(HandoffOutcome),
+    Delete(HandoffOutcome),
+    Quarantine,
 }
 
 impl HandoffOp {
-    /// Starts the handoff of the hint that this node keeps for `owner`.
-    pub(crate) fn start_for_hint(cx: &mut Cx<'_>, key: RecordKey, owner: NodeId) -> OpHandle {
-        let op = Self::new(cx, Location::hint(key, owner), HINT_TIMEOUT);
-        cx.submit(op.handle, op.location.clone(), Job::Read);
+    /// Starts the handoff of hints that this node keeps for `owner`.
+    pub(crate) fn start_for_hints(
+        cx: &mut Cx<'_>,
+        keys: Vec<RecordKey>,
+        owner: NodeId,
+    ) -> OpHandle {
+        let unread = |key| HandoffRecord {
+            key,
+            record: Bytes::new(),
+            hash: None,
+            gc_epoch: GcEpoch::ZERO,
+        };
+        let mut op = Self::new(cx, keys.into_iter().map(unread), Some(owner));
+        op.submit_jobs(cx, |_, _| Some(Job::Read));
         op.spawn(cx)
     }
 
-    /// Starts the handoff of a record that this node no longer owns, as a scan has read it.
-    pub(crate) fn start_for_unowned(cx: &mut Cx<'_>, handoff: &Handoff) -> OpHandle {
-        let mut op = Self::new(cx, Location::own(handoff.key.clone()), RECORD_TIMEOUT);
-        op.record = handoff.record.clone();
-        let flow = match format::decode(&handoff.key, &handoff.record) {
-            // The owners have its versions from the other replicas.
-            Err(_) => op.delete(cx, HandoffOutcome::Unreadable),
-            Ok(_) if op.has_missed_gc(cx) => op.quarantine(cx),
-            Ok(decoded) => op.send(cx, handoff, decoded.version_set),
-        };
-        if flow == Flow::Over {
-            op.handle
-        } else {
-            op.spawn(cx)
+    /// Starts the handoff of records that this node no longer owns, as a scan has read them.
+    pub(crate) fn start_for_unowned(cx: &mut Cx<'_>, records: &[HandoffRecord]) -> OpHandle {
+        let mut op = Self::new(cx, records.iter().cloned(), None);
+        for copy in &mut op.copies {
+            match format::decode(&copy.read.key, &copy.read.record) {
+                // The owners have its versions from the other replicas.
+                Err(_) => copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable)),
+                Ok(_) if copy.has_missed_gc(cx) => copy.fate = Some(Fate::Quarantine),
+                Ok(decoded) => copy.versions = decoded.version_set,
+            }
         }
+        op.spawn(cx)
     }
 
-    fn new(cx: &mut Cx<'_>, location: Location, timeout: Duration) -> Self {
+    fn new(
+        cx: &mut Cx<'_>,
+        records: impl Iterator<Item = HandoffRecord>,
+        hint_for: Option<NodeId>,
+    ) -> Self {
         let handle = cx.out.new_handle();
+        let copy = |read| HeldCopy {
+            read,
+            versions: VersionSet::new(),
+            recipients: Vec::new(),
+            fate: None,
+        };
         Self {
             handle,
-            location,
-            record: Bytes::new(),
+            hint_for,
+            copies: records.map(copy).collect(),
             step: HandoffStep::Reading,
+            open_jobs: 0,
             receipts: Gather::new(handle),
-            deadline: cx.now.mono + timeout,
+            peer_share: SHARE_ALL,
+            begun: cx.now.mono,
+            deadline: cx.now.mono + HINT_TIMEOUT,
         }
     }
 
-    fn spawn(self, cx: &mut Cx<'_>) -> OpHandle {
+    fn spawn(mut self, cx: &mut Cx<'_>) -> OpHandle {
         let handle = self.handle;
-        cx.spawn(handle, self);
+        if self.advance(cx) != Flow::Over {
+            cx.spawn(handle, self);
+        }
         handle
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>, handoff: &Handoff, versions: VersionSet) -> Flow {
-        let Some(recipients) = recipients(cx.cluster, &handoff.key, self.location.hint_for) else {
-            return self.end(cx, HandoffOutcome::Interrupted);
-        };
-        // A strong key's record may hold nothing but this node's Paxos promise, which no owner would store.
-        let has_no_versions = versions == VersionSet::new();
-        if recipients.is_empty() || has_no_versions {
-            return self.delete(cx, HandoffOutcome::Discarded);
+    /// Takes the steps that have nothing to wait for.
+    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.step == HandoffStep::Reading && self.open_jobs == 0 {
+            self.send(cx);
         }
-        self.receipts.ask_all(cx, recipients, handoff);
+        if self.step == HandoffStep::Sending && !self.awaits_receipts() {
+            self.remove_copies(cx);
+        }
+        if self.step == HandoffStep::Removing && self.open_jobs == 0 {
+            return self.end(cx);
+        }
+        self.wait()
+    }
+
+    fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
+        self.step = step;
+        self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
+    }
+
+    fn submit_jobs(&mut self, cx: &mut Cx<'_>, job: fn(&Cx<'_>, &HeldCopy) -> Option<Job>) {
+        cx.together(|cx| {
+            for (number, copy) in (0..).zip(&self.copies) {
+                if let Some(job) = job(cx, copy) {
+                    cx.submit_for(
+                        Caller::Item(self.handle, number),
+                        copy.location(self.hint_for),
+                        job,
+                    );
+                    self.open_jobs += 1;
+                }
+            }
+        });
+    }
+
+    fn send(&mut self, cx: &mut Cx<'_>) {
+        let mut pages: BTreeMap<NodeId, Vec<HandoffRecord>> = BTreeMap::new();
+        for copy in self.copies.iter_mut().filter(|copy| copy.fate.is_none()) {
+            // A strong key's record may hold only this node's Paxos promise, which no owner would store.
+            let has_no_versions = copy.versions == VersionSet::new();
+            match recipients(cx.cluster, &copy.read.key, self.hint_for) {
+                None => copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted)),
+                Some(nodes) if nodes.is_empty() || has_no_versions => {
+                    copy.fate = Some(Fate::Delete(HandoffOutcome::Discarded));
+                }
+                Some(nodes) => copy.recipients = nodes,
+            }
+            for node in &copy.recipients {
+                let mut sent = copy.read.clone();
+                if sent.hash.is_some() {
+                    sent.record = Bytes::new();
+                }
+                pages.entry(*node).or_default().push(sent);
+            }
+        }
+        for (node, records) in pages {
+            self.receipts.ask(cx, node, Handoff { records });
+        }
         self.receipts
             .set_timer(cx, Resend::new(cx.limits.replica_limit_max / 2));
-        self.step = HandoffStep::Sending(versions);
-        self.wait()
+        self.begin_step(cx, HandoffStep::Sending);
     }
 
-    fn on_receipt(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let HandoffStep::Sending(sent) = &self.step else {
-            return self.wait();
+    fn awaits_receipts(&self) -> bool {
+        // After backpressure the others are still awaited, so that the next page finds their queues drained.
+        let awaits = |copy: &HeldCopy| {
+            matches!(
+                copy.fate,
+                None | Some(Fate::Keep(HandoffOutcome::Overloaded(..)))
+            )
         };
-        let Some((from, Receipt { verdict, clock })) = self.receipts.accept(cx, reply) else {
-            return self.wait();
+        !self.receipts.is_complete() && self.copies.iter().any(awaits)
+    }
+
+    fn on_receipt(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+        let Some((from, receipt)) = self.receipts.accept(cx, reply) else {
+            return;
         };
-        match verdict {
-            Verdict::Durable if sent.is_confirmed_by(&clock) => self.receipts.record(from, None),
-            Verdict::Durable | Verdict::Stored => {
-                let why = "its disk lacks versions that were sent".to_owned();
-                return self.end(cx, HandoffOutcome::Failed(from, why));
+        self.receipts.record(from, ());
+        self.peer_share = self.peer_share.min(receipt.share);
+        let mut verdicts = receipt.verdicts.into_iter();
+        for copy in self
+            .copies
+            .iter_mut()
+            .filter(|copy| copy.recipients.contains(&from))
+        {
+            // A receipt that is too short confirms nothing beyond its end.
+            let (verdict, clock) = verdicts.next().unwrap_or((Verdict::Stored, Clock::new()));
+            if copy.fate.is_none() {
+                copy.fate = copy.fate_after_refusal(cx, from, verdict, &clock);
             }
-            Verdict::Failed(why) => return self.end(cx, HandoffOutcome::Failed(from, why)),
+        }
+    }
+
+    /// Stops waiting for receipts, and removes the copies that may go.
+    fn remove_copies(&mut self, cx: &mut Cx<'_>) {
+        for copy in &mut self.copies {
+            let is_silent = |node: &&NodeId| !self.receipts.has_answered(**node);
+            copy.fate
+                .get_or_insert(match copy.recipients.iter().find(is_silent) {
+                    Some(node) => Fate::Keep(HandoffOutcome::TimedOut(*node)),
+                    None => Fate::Delete(HandoffOutcome::Delivered),
+                });
+        }
+        self.receipts.restart();
+        self.begin_step(cx, HandoffStep::Removing);
+        self.submit_jobs(cx, |cx, copy| match copy.fate.as_ref()? {
+            Fate::Keep(_) => None,
+            Fate::Delete(_) => Some(Job::Drop(copy.read.record.clone())),
+            Fate::Quarantine => Some(cx.quarantine_job(copy.read.record.clone())),
+        });
+    }
+
+    /// Handles the end of a local read or removal.
+    fn on_job_done(&mut self, cx: &Cx<'_>, number: u32, done: Done) {
+        self.open_jobs -= 1;
+        let copy = &mut self.copies[number as usize];
+        copy.fate = Some(match done {
+            Done::Read(Held::Present(stored)) => {
+                copy.read.record = stored.bytes.clone();
+                copy.read.gc_epoch = cx.replica.gc_epoch(copy.read.key.token);
+                copy.versions = stored.record.version_set.clone();
+                return;
+            }
+            Done::Stored { .. } => return,
+            // The hint is damaged, or was deleted while the node was indexing its hints.
+            Done::Read(_) => Fate::Delete(HandoffOutcome::Unreadable),
+            Done::Refused(Refusal::Limit(limit)) => {
+                Fate::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
+            }
+            Done::Refused(_) | Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => {
+                Fate::Keep(HandoffOutcome::Interrupted)
+            }
+        });
+    }
+
+    /// Withdraws the jobs that still wait for a read: this node might own their keys again before they ran.
+    /// The others are being written, and the store completes every write.
+    fn cancel_waiting_jobs(&mut self, cx: &mut Cx<'_>) {
+        for copy in &mut self.copies {
+            if cx
+                .replica
+                .cancel_queued_jobs(copy.location(self.hint_for), self.handle)
+            {
+                copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted));
+                self.open_jobs -= 1;
+            }
+        }
+        self.deadline = cx.now.mono + RECORD_TIMEOUT;
+    }
+
+    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let work = PageWork {
+            records: self.copies.len(),
+            bytes: self.copies.iter().map(|copy| copy.read.record.len()).sum(),
+            begun: self.begun,
+            peer_share: self.peer_share,
+        };
+        let outcomes = self.copies.drain(..).map(|copy| match copy.fate {
+            Some(Fate::Keep(outcome) | Fate::Delete(outcome)) => outcome,
+            Some(Fate::Quarantine) => HandoffOutcome::Discarded,
+            None => HandoffOutcome::Interrupted,
+        });
+        let end = HandoffEnd {
+            outcomes: outcomes.collect(),
+            next_page: cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work),
+        };
+        cx.out.emit(InternalEvent::HandoffEnded(self.handle, end));
+        Flow::Over
+    }
+}
+
+impl Operation for HandoffOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        let is_sending = self.step == HandoffStep::Sending;
+        match input {
+            Input::Reply(reply) => self.on_receipt(cx, reply),
+            Input::Notice(Notice::Item(number, done)) => self.on_job_done(cx, number, done),
+            Input::Timeout if cx.now.mono < self.deadline => self.receipts.resend_if_due(cx),
+            Input::Timeout if is_sending => self.remove_copies(cx),
+            Input::Timeout => self.cancel_waiting_jobs(cx),
+            // The new ring may name other recipients. A deletion goes on: the old ones have the record.
+            Input::Replan if is_sending => {
+                for copy in &mut self.copies {
+                    copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted));
+                }
+            }
+            Input::Replan | Input::Notice(_) | Input::Cancel | Input::Refresh => {}
+        }
+        self.advance(cx)
+    }
+
+    fn wait(&self) -> Flow {
+        self.receipts.wait(self.deadline)
+    }
+}
+
+impl HeldCopy {
+    fn location(&self, hint_for: Option<NodeId>) -> Location {
+        Location {
+            key: self.read.key.clone(),
+            hint_for,
+        }
+    }
+
+    /// Returns what becomes of the copy after a recipient's verdict; `None` if that confirms the record.
+    fn fate_after_refusal(
+        &self,
+        cx: &Cx<'_>,
+        from: NodeId,
+        verdict: Verdict,
+        clock: &Clock,
+    ) -> Option<Fate> {
+        Some(Fate::Keep(match verdict {
+            Verdict::Durable if self.versions.is_confirmed_by(clock) => return None,
+            Verdict::Durable | Verdict::Stored => {
+                HandoffOutcome::Failed(from, "its disk lacks versions that were sent".to_owned())
+            }
+            Verdict::Failed(why) => HandoffOutcome::Failed(from, why),
             Verdict::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
-                return self.quarantine(cx);
+                return Some(Fate::Quarantine);
             }
             // Tombstone GC has run since the copy was read. The next handoff reads it again.
-            Verdict::Overloaded(Limit::GcEpoch) => {
-                return self.end(cx, HandoffOutcome::Interrupted);
-            }
-            // The other recipients are still awaited, so that the next batch finds their queues drained.
-            Verdict::Overloaded(limit) => self.receipts.record(from, Some(limit)),
-        }
-        if !self.receipts.is_complete() {
-            return self.wait();
-        }
-        let refusal = self
-            .receipts
-            .answers()
-            .find_map(|(node, limit)| Some((node, (*limit)?)));
-        match refusal {
-            Some((node, limit)) => self.end(cx, HandoffOutcome::Overloaded(node, limit)),
-            None => self.delete(cx, HandoffOutcome::Delivered),
-        }
-    }
-
-    /// Handles the end of the local read or deletion.
-    fn on_job_done(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
-        match (&self.step, done) {
-            (HandoffStep::Reading, Done::Read(Held::Present(stored))) => {
-                self.record = stored.bytes.clone();
-                let handoff = Handoff {
-                    key: self.location.key.clone(),
-                    record: stored.bytes.clone(),
-                    gc_epoch: cx.replica.gc_epoch(self.location.key.token),
-                };
-                self.send(cx, &handoff, stored.record.version_set.clone())
-            }
-            // The hint is damaged, or was deleted while the node was indexing its hints.
-            (HandoffStep::Reading, Done::Read(_)) => self.delete(cx, HandoffOutcome::Unreadable),
-            (HandoffStep::Deleting(outcome), Done::Stored { .. }) => self.end(cx, outcome.clone()),
-            (_, Done::Refused(Refusal::Limit(limit))) => {
-                self.end(cx, HandoffOutcome::Overloaded(cx.cluster.me, limit))
-            }
-            (..) => self.end(cx, HandoffOutcome::Interrupted),
-        }
-    }
-
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if cx.now.mono < self.deadline {
-            self.receipts.resend_if_due(cx);
-        } else if let Some(node) = self.receipts.pending().next() {
-            return self.end(cx, HandoffOutcome::TimedOut(node));
-        } else if cx
-            .replica
-            .cancel_queued_jobs(self.location.clone(), self.handle)
-        {
-            // The job still waited for the disk. This node might own the key again before it ran.
-            return self.end(cx, HandoffOutcome::Interrupted);
-        } else {
-            // The deletion is being written, and the store completes every write.
-            self.deadline = cx.now.mono + RECORD_TIMEOUT;
-        }
-        self.wait()
+            Verdict::Overloaded(Limit::GcEpoch) => HandoffOutcome::Interrupted,
+            Verdict::Overloaded(limit) => HandoffOutcome::Overloaded(from, limit),
+        }))
     }
 
     /// True if tombstones near the key may have been collected while this node was out of the ring. Its copy
@@ -231,47 +419,6 @@ impl HandoffOp {
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
-            .is_slot_refused(slot_of(self.location.key.token))
-    }
-
-    fn delete(&mut self, cx: &mut Cx<'_>, outcome: HandoffOutcome) -> Flow {
-        self.remove_copy(cx, Job::Drop(self.record.clone()), outcome)
-    }
-
-    fn quarantine(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let job = cx.quarantine_job(self.record.clone());
-        self.remove_copy(cx, job, HandoffOutcome::Discarded)
-    }
-
-    fn remove_copy(&mut self, cx: &mut Cx<'_>, job: Job, outcome: HandoffOutcome) -> Flow {
-        self.receipts.restart();
-        self.step = HandoffStep::Deleting(outcome);
-        cx.submit(self.handle, self.location.clone(), job);
-        self.wait()
-    }
-
-    fn end(&self, cx: &mut Cx<'_>, outcome: HandoffOutcome) -> Flow {
-        cx.out
-            .emit(InternalEvent::HandoffEnded(self.handle, outcome));
-        Flow::Over
-    }
-}
-
-impl Operation for HandoffOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        match input {
-            Input::Reply(reply) => self.on_receipt(cx, reply),
-            Input::Notice(Notice::Local(done)) => self.on_job_done(cx, done),
-            Input::Timeout => self.on_timeout(cx),
-            // The new ring may name other recipients. A deletion goes on: the old ones have the record.
-            Input::Replan if matches!(self.step, HandoffStep::Sending(_)) => {
-                self.end(cx, HandoffOutcome::Interrupted)
-            }
-            Input::Replan | Input::Notice(_) | Input::Cancel | Input::Refresh => self.wait(),
-        }
-    }
-
-    fn wait(&self) -> Flow {
-        self.receipts.wait(self.deadline)
+            .is_slot_refused(slot_of(self.read.key.token))
     }
 }

@@ -1,10 +1,10 @@
 //! Hinted handoff: decides when which hint is delivered.
 //!
 //! When the node starts, it fills an index of its hints from the store. It delivers every hint in the
-//! index, with or without client traffic, to all replicas that are up. Deliveries run in batches,
-//! whose size the governor of background work limits. Delivery to a replica backs off when the
+//! index, with or without client traffic, to all replicas that are up. Hints travel in pages, which the
+//! governor paces; the replicas take turns. Delivery to a replica backs off when the
 //! replica is silent or refuses. If the intended replica no longer owns the key, the current owners
-//! receive the hint. `handoff` delivers a single hint.
+//! receive the hint. `handoff` delivers one page.
 //!
 //! Not decided here: when a hint is stored (`serve::put::fallback`), and in which format
 //! (`storage::format`).
@@ -26,8 +26,12 @@ use quorate_ring::NodeId;
 use self::inquiry::Inquiries;
 use crate::{
     cluster::Cluster,
-    effect::{event::Event, notice::HandoffOutcome, outbox::Purpose},
-    maintain::handoff::{HandoffOp, recipients, window::Window},
+    effect::{
+        event::Event,
+        notice::{HandoffEnd, HandoffOutcome},
+        outbox::Purpose,
+    },
+    maintain::handoff::{self, HandoffOp, recipients, window::Window},
     message::hint::HintTotals,
     model::key::successor,
     replica::{HintSum, OpHandle, Replica},
@@ -35,10 +39,11 @@ use crate::{
     storage::{Bounds, Command, RecordKey, ScanResult, Table},
 };
 
-/// Maximum and minimum number of hints in one batch of deliveries.
-const BATCH_MAX: u32 = 64;
-const BATCH_MIN: u32 = 8;
-/// Maximum and minimum number of hints that are examined to fill one batch.
+/// Maximum number of pages on their way to all replicas.
+const PAGES_MAX: usize = 8;
+/// The least time between two pages. Other inputs get the node's lock meanwhile.
+const PAGE_INTERVAL: Duration = Duration::from_millis(1);
+/// How many hints that must wait are examined to fill a page: for all replicas, and at least for each.
 const EXAMINED_MAX: usize = 1_024;
 const EXAMINED_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
@@ -54,9 +59,11 @@ const PAGE_BYTES: usize = 1 << 20;
 /// Progress of hint delivery to one replica.
 #[derive(Debug)]
 struct Destination {
-    /// The last key examined for the previous batch; the next batch continues after it.
+    /// The last key examined for the previous page; the next page continues after it.
     after: Option<RecordKey>,
     window: Window,
+    /// Keeps the node from examining the same hints again at once.
+    idle_until: Instant,
     backoff: Resend,
     /// Why hints are not delivered; empty if they are.
     trouble: String,
@@ -71,6 +78,7 @@ impl Destination {
         Self {
             after: None,
             window: Window::new(),
+            idle_until: now,
             backoff: Resend::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
             trouble: String::new(),
             delivered: 0,
@@ -98,29 +106,12 @@ pub(crate) struct Hints {
     /// The store key at which the next page of stored hints begins.
     next: Bytes,
     destinations: BTreeMap<NodeId, Destination>,
-    batch: BTreeMap<OpHandle, NodeId>,
-    begun: Instant,
-    /// True if at least one hint of this batch was delivered.
-    delivered: bool,
+    pages: BTreeMap<OpHandle, NodeId>,
+    /// The replica that has got the last page.
+    last_owner: Option<NodeId>,
+    paused_until: Instant,
     next_tick: Instant,
     inquiries: Inquiries,
-}
-
-/// How many hints for one replica a batch may deliver, and how many it may examine.
-#[derive(Clone, Copy, Debug)]
-struct Quota {
-    keys: usize,
-    examined: usize,
-}
-
-impl Quota {
-    fn per_destination(destinations: usize, batch: usize) -> Self {
-        let destinations = destinations.max(1);
-        Self {
-            keys: (batch / destinations).max(1),
-            examined: (EXAMINED_MAX / destinations).max(EXAMINED_MIN),
-        }
-    }
 }
 
 impl Hints {
@@ -129,9 +120,9 @@ impl Hints {
             is_scanning: false,
             next: Bytes::from_static(&[0]),
             destinations: BTreeMap::new(),
-            batch: BTreeMap::new(),
-            begun: now,
-            delivered: false,
+            pages: BTreeMap::new(),
+            last_owner: None,
+            paused_until: now,
             next_tick: now,
             inquiries: Inquiries::default(),
         }
@@ -156,7 +147,7 @@ impl Hints {
         self.next_tick
     }
 
-    /// Continues to index the stored hints after a start, and starts the next batch of handoffs.
+    /// Continues to index the stored hints after a start, and starts the next page.
     pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if now < self.next_tick {
@@ -171,26 +162,40 @@ impl Hints {
         if kept.is_empty() && cx.replica.hints().is_complete() {
             self.next_tick = now + IDLE_INTERVAL;
         }
-        if !self.batch.is_empty() {
-            return;
+        if now < self.paused_until {
+            self.next_tick = self.next_tick.min(self.paused_until);
+        } else if self.pages.len() < PAGES_MAX {
+            self.start_next_page(cx, kept.into_iter().collect());
         }
-        let batch = cx.governor.step_size(BATCH_MAX, BATCH_MIN);
-        let quota = Quota::per_destination(kept.len(), batch);
-        for owner in kept {
+    }
+
+    /// Starts a page for the next of these replicas that can take one.
+    fn start_next_page(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
+        let now = cx.now.mono;
+        let skips_max = (EXAMINED_MAX / owners.len().max(1)).max(EXAMINED_MIN);
+        let served = owners.partition_point(|owner| Some(*owner) <= self.last_owner);
+        owners.rotate_left(served);
+        for owner in owners {
             let destination = self
                 .destinations
                 .entry(owner)
                 .or_insert_with(|| Destination::new(now));
             destination.update_rate(now);
-            if destination.backoff.is_due(now) {
-                for key in destination.choose_next_hints(cx, owner, quota) {
-                    self.batch
-                        .insert(HandoffOp::start_for_hint(cx, key, owner), owner);
-                }
+            let pages = self.pages.values().filter(|other| **other == owner).count();
+            if !destination.takes_page(now, pages) {
+                continue;
             }
+            let keys = destination.choose_next_hints(cx, owner, skips_max);
+            if keys.is_empty() {
+                destination.idle_until = now + TICK;
+                continue;
+            }
+            self.pages
+                .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
+            self.last_owner = Some(owner);
+            self.next_tick = now + PAGE_INTERVAL;
+            return;
         }
-        self.begun = now;
-        self.delivered = false;
     }
 
     /// Schedules a check for deliveries, because a hint was stored or deleted.
@@ -198,14 +203,9 @@ impl Hints {
         self.next_tick = self.next_tick.min(now + TICK);
     }
 
-    /// Handles the end of a handoff, if it was a hint's. Once the whole batch has ended, schedules the next.
-    pub(crate) fn on_handoff_ended(
-        &mut self,
-        cx: &mut Cx<'_>,
-        handle: OpHandle,
-        outcome: &HandoffOutcome,
-    ) {
-        let Some(owner) = self.batch.remove(&handle) else {
+    /// Handles the end of a handoff, if it was one of hints, and schedules the next.
+    pub(crate) fn on_handoff_ended(&mut self, cx: &mut Cx<'_>, handle: OpHandle, end: &HandoffEnd) {
+        let Some(owner) = self.pages.remove(&handle) else {
             return;
         };
         let now = cx.now.mono;
@@ -213,38 +213,40 @@ impl Hints {
             .destinations
             .entry(owner)
             .or_insert_with(|| Destination::new(now));
-        destination.window.record_outcome(outcome);
-        match outcome {
-            HandoffOutcome::Delivered => {
-                cx.out.event(Event::HintDelivered { owner });
-                destination.delivered += 1;
-                self.delivered = true;
-                destination.backoff.reset();
-                destination.trouble.clear();
-            }
-            HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
-            HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
-            HandoffOutcome::TimedOut(node) => destination.back_off(cx, *node, "does not answer"),
-            HandoffOutcome::Overloaded(node, limit) => {
-                destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));
-            }
-            HandoffOutcome::Failed(node, why) => {
-                destination.back_off(cx, *node, &format!("says: {why}"));
+        destination.window.record_page(&end.outcomes);
+        if end.outcomes.contains(&HandoffOutcome::Delivered) {
+            destination.backoff.reset();
+            destination.trouble.clear();
+        } else if !end.outcomes.contains(&HandoffOutcome::Discarded) {
+            destination.idle_until = now + TICK;
+        }
+        for outcome in &end.outcomes {
+            match outcome {
+                HandoffOutcome::Delivered => {
+                    cx.out.event(Event::HintDelivered { owner });
+                    destination.delivered += 1;
+                }
+                HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
+                HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
+                HandoffOutcome::TimedOut(node) => {
+                    destination.back_off(cx, *node, "does not answer")
+                }
+                HandoffOutcome::Overloaded(node, limit) => {
+                    destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));
+                }
+                HandoffOutcome::Failed(node, why) => {
+                    destination.back_off(cx, *node, &format!("says: {why}"));
+                }
             }
         }
-        if self.batch.is_empty() {
-            let round_trip = cx.cluster.gossip.round_trip(owner);
-            let pause = cx
-                .governor
-                .untracked_pause(now.since(self.begun).saturating_sub(round_trip));
-            let least = if self.delivered { Duration::ZERO } else { TICK };
-            self.next_tick = now + pause.max(least);
-        }
+        self.paused_until = self.paused_until.max(end.next_page);
+        self.next_tick = self.next_tick.min(self.paused_until);
     }
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
     pub(crate) fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         if let Some(destination) = self.destinations.get_mut(&peer) {
+            destination.idle_until = cx.now.mono;
             destination.backoff.reset();
             destination
                 .backoff
@@ -314,30 +316,40 @@ impl Hints {
 }
 
 impl Destination {
+    /// True if another page may start, while `pages` are on their way.
+    fn takes_page(&self, now: Instant, pages: usize) -> bool {
+        // A new round through the hints would choose those again that are on their way.
+        let has_room = pages == 0 || (self.after.is_some() && pages < self.window.pages_max());
+        has_room && self.idle_until <= now && self.backoff.is_due(now)
+    }
+
     /// Returns the keys of the next hints for `owner` whose recipients are all up.
     fn choose_next_hints(
         &mut self,
         cx: &Cx<'_>,
         owner: NodeId,
-        mut quota: Quota,
+        skips_max: usize,
     ) -> Vec<RecordKey> {
-        quota.keys = quota.keys.min(self.window.next_batch_size());
+        let records_max = self.window.records_max(cx.limits);
+        let mut bytes = 0;
         let mut chosen = Vec::new();
         let index = cx.replica.hints();
         let mut last = self.after.take();
         let mut blocked = None;
-        for record_key in index.keys_after(owner, last.clone().as_ref()) {
-            if quota.examined == 0 || quota.keys == 0 {
+        for (examined, (record_key, size)) in
+            index.keys_after(owner, last.clone().as_ref()).enumerate()
+        {
+            let is_full = chosen.len() == records_max || bytes >= handoff::PAGE_BYTES;
+            if is_full || examined - chosen.len() == skips_max {
                 self.after = last;
                 return chosen;
             }
-            quota.examined -= 1;
             match recipients(cx.cluster, record_key, Some(owner)) {
                 None => "its bucket is not known here yet".clone_into(&mut self.trouble),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
-                        quota.keys -= 1;
+                        bytes += size;
                         chosen.push(record_key.clone());
                     }
                 },
@@ -350,7 +362,7 @@ impl Destination {
         chosen
     }
 
-    /// Delays the next batch, and keeps what has gone wrong with `node` for the operator.
+    /// Delays the next page, and keeps what has gone wrong with `node` for the operator.
     fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, what: &str) {
         self.trouble = format!("{} {what}", cx.cluster.name(node));
         let now = cx.now.mono;

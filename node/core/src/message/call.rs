@@ -21,6 +21,7 @@ use crate::message::{
     strong::{StrongRequest, StrongVote},
     sync::{AskRoots, Roots, TreeMessage},
 };
+use crate::model::transfer_share::TransferShare;
 
 /// A request to another node. It may arrive more than once.
 pub(crate) trait Call: Debug + Send + 'static {
@@ -154,6 +155,10 @@ calls! {
     AskCompaction => CompactionStatus, Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Compact(request) },
         Message::Maintenance { body: MaintenanceMessage::Compacting(reply), .. } => *reply;
+
+    TransferShare => TransferShare, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::SetShare(request) },
+        Message::Maintenance { body: MaintenanceMessage::ShareIs(reply), .. } => reply;
 
     Drain => (), Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Drain(request) },

@@ -1,4 +1,4 @@
-//! The call by which a node hands off a hint, or a record that it no longer owns.
+//! The call by which a node hands off a page of hints, or of records that it no longer owns.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,13 +9,25 @@ use crate::{
     storage::RecordKey,
 };
 
-/// Asks an owner to merge and sync a record, so that the sender may delete its copy.
+/// Maximum number of records in a [`Handoff`].
+pub const HANDOFF_RECORDS_MAX: usize = 256;
+
+/// Asks an owner to merge and sync a page of records, so that the sender may delete its copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handoff {
+    /// The records.
+    pub records: Vec<HandoffRecord>,
+}
+
+/// One record of a [`Handoff`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandoffRecord {
     /// The record's key.
     pub key: RecordKey,
     /// The record, in the format of `storage::format`.
     pub record: Bytes,
+    /// The hash of a record that the owner probably has. If it is set, `record` is sent empty.
+    pub hash: Option<u64>,
     /// The sender's GC epoch when it read the record.
     pub gc_epoch: GcEpoch,
 }
@@ -23,8 +35,8 @@ pub struct Handoff {
 /// The reply to a [`Handoff`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// Whether the record is merged and synced.
-    pub verdict: Verdict,
-    /// The clock of the owner's durable record; empty after a refusal.
-    pub clock: Clock,
+    /// For each record, whether it is merged and synced, and the clock of the owner's durable record.
+    pub verdicts: Vec<(Verdict, Clock)>,
+    /// The share of its time that the owner grants to handoffs, in thousandths.
+    pub share: u32,
 }

@@ -4,8 +4,10 @@
 //! pass fulfils both if it has not begun yet. All others are idempotent.
 
 use bytes::Bytes;
-use quorate_wire::CompactionStatus;
+use quorate_wire::{CompactionStatus, JobProgress};
 use serde::{Deserialize, Serialize};
+
+use crate::model::transfer_share::TransferShare;
 
 /// Maximum number of quarantined records in one page, and in one request to discard them.
 pub const QUARANTINE_ITEMS_MAX: usize = 128;
@@ -33,6 +35,8 @@ pub struct ScrubProgress {
     pub damaged: u64,
     /// Time since the last pass ended, in milliseconds.
     pub ended_ms_ago: Option<u64>,
+    /// The rate and the time left of the running pass.
+    pub job: Option<JobProgress>,
 }
 
 /// A request for the progress of a node's scrub.
@@ -88,6 +92,10 @@ pub enum MaintenanceMessage {
     Compact(AskCompaction),
     /// The answer to `Compact`.
     Compacting(Box<CompactionStatus>),
+    /// Asks a node to adopt this transfer share, unless it has a later one.
+    SetShare(TransferShare),
+    /// The answer to `SetShare`: what the node has on disk now.
+    ShareIs(TransferShare),
     /// Asks which credentials have connections to the receiver.
     ListCredentials,
     /// The answer to `ListCredentials`.
@@ -99,7 +107,7 @@ impl MaintenanceMessage {
     #[must_use]
     pub fn weight(&self) -> usize {
         20 + match self {
-            Self::Scrubbing(_) | Self::Compacting(_) => 60,
+            Self::Scrubbing(_) | Self::Compacting(_) | Self::SetShare(_) | Self::ShareIs(_) => 60,
             Self::Discard(Discard { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
             Self::Scrub(_)
             | Self::Compact(_)

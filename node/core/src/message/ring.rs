@@ -4,9 +4,13 @@
 
 use bytes::Bytes;
 use quorate_ring::RingEpoch;
+use quorate_wire::JobProgress;
 use serde::{Deserialize, Serialize};
 
-use crate::message::paxos::{Ballot, Vote};
+use crate::{
+    message::paxos::{Ballot, Vote},
+    model::transfer_share::TransferShare,
+};
 
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,10 @@ pub struct Progress {
     pub clean: bool,
     /// True while the node is draining.
     pub draining: bool,
+    /// The progress of the transfers, or else of the cleanup, while they run.
+    pub job: Option<JobProgress>,
+    /// The latest transfer share that the node knows.
+    pub share: TransferShare,
 }
 
 /// A request that a node answers once it has adopted a cluster configuration.

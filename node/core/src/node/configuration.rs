@@ -36,6 +36,7 @@ impl Parts {
         // must be rebuilt before any operation counts its copies towards a quorum.
         directory.on_config_adopted(&mut shared.cx());
         self.rebalance.plan_moves(&shared.cx(), operations, &before);
+        self.rebalance.plan_cleanup(&mut shared.cx(), &before);
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared
             .cluster

@@ -753,10 +753,13 @@ impl Fixture {
         })
     }
 
-    /// Delivers the receipt for a handoff, from a recipient that has `clock` on disk.
+    /// Delivers the receipt for a handoff of one record, from a recipient that has `clock` on disk.
     pub(crate) fn receipt(&mut self, from: NodeId, id: RpcId, verdict: Verdict, clock: &Clock) {
-        let clock = clock.clone();
-        let reply = Receipt { verdict, clock };
+        let verdicts = vec![(verdict, clock.clone())];
+        let reply = Receipt {
+            verdicts,
+            share: 1_000,
+        };
         self.answer(from, Message::Receipt { id, reply });
     }
 

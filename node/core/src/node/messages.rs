@@ -6,6 +6,7 @@ use quorate_ring::NodeId;
 use quorate_wire::CompactionStatus;
 
 use crate::{
+    effect::outbox::Continuation,
     maintain::{
         handoff,
         lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_the_store},
@@ -20,6 +21,7 @@ use crate::{
     node::{parts::Parts, view::View},
     runtime::context::{Cx, Shared},
     serve::{
+        admin::maintenance::share,
         begin::begin_forwarded,
         peers,
         range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
@@ -120,7 +122,9 @@ impl Parts {
             // The server takes out Redis notes and load reports before. `receive` has opened a relay.
             Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
             Message::Tree { id, body } => self.route_merkle_message(cx, from, id, body),
-            Message::Handoff { id, request, .. } => handoff::receive::merge(cx, from, id, request),
+            Message::Handoff { id, request, .. } => {
+                handoff::receive::begin(cx, operations, from, id, request);
+            }
             Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
             Message::Gc {
@@ -202,11 +206,18 @@ impl Parts {
             MaintenanceMessage::Discard(Discard { keys }) => {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
+            MaintenanceMessage::SetShare(theirs) => {
+                let latest = theirs.max(cx.governor.transfer_share);
+                let body = MaintenanceMessage::ShareIs(latest);
+                let answer = Box::new(Message::Maintenance { id, body });
+                return share::adopt(cx, latest, Continuation::Send(from, answer));
+            }
             MaintenanceMessage::ListCredentials => {
                 MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())
             }
             MaintenanceMessage::Scrubbing(_)
             | MaintenanceMessage::Credentials(_)
+            | MaintenanceMessage::ShareIs(_)
             | MaintenanceMessage::Compacting(_)
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Drained { .. } => {

@@ -12,7 +12,7 @@ use crate::{
         notice::{InternalEvent, Notice},
         outbox::Continuation,
     },
-    maintain::{gc::queue::Queue, handoff, recover::recover, sync::anti_entropy::AntiEntropy},
+    maintain::{gc::queue::Queue, recover::recover, sync::anti_entropy::AntiEntropy},
     message::{Class, Message},
     node::parts::Parts,
     replica::{Caller, Done, Location, RecordChange},
@@ -128,9 +128,6 @@ impl Parts {
         match caller {
             Caller::Nobody => {}
             Caller::Tree(task) => self.sync.on_job_done(cx, task, record_key, done),
-            Caller::Holder(node, id) | Caller::Receipt(node, id) => {
-                handoff::receive::on_handoff_job_done(cx, node, id, record_key, done);
-            }
             Caller::Inquiry(number) => self.hints.on_hint_read(cx, number, location, done),
             Caller::Due(position) => {
                 self.due
@@ -176,11 +173,11 @@ impl Parts {
                 self.rebalance
                     .on_transfer_done(&mut shared.cx(), operations, directory, handle);
             }
-            InternalEvent::HandoffEnded(handle, outcome) => {
+            InternalEvent::HandoffEnded(handle, end) => {
                 let cx = &mut shared.cx();
-                self.hints.on_handoff_ended(cx, handle, &outcome);
+                self.hints.on_handoff_ended(cx, handle, &end);
                 self.rebalance
-                    .on_handoff_ended(cx, operations, handle, &outcome);
+                    .on_handoff_ended(cx, operations, handle, &end);
             }
             InternalEvent::Unsettled(key) => {
                 strong::begin::repropose_state(&mut shared.cx(), operations, &key);

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
-use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
+use quorate_wire::{BucketInfo, JobKind, NodeJob, NodeStatus, RingReply, UnderReplicated};
 
 use crate::{
     cluster::{access::AccessTable, hedging::Hedging},
@@ -167,6 +167,7 @@ impl<'a> View<'a> {
             &self.shared.cluster,
             &self.shared.replica,
             &self.shared.out,
+            &self.shared.governor,
         )
     }
 
@@ -537,12 +538,33 @@ impl<'a> View<'a> {
             behind_keys,
             site_lags: self.site_lags(),
             building: self.parts.indexes.builds_in_progress(&self.shared.cluster),
+            jobs: self.jobs(),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.name(peer), ago.as_secs())
             }),
             ..NodeStatus::default()
         }
+    }
+
+    fn jobs(self) -> Vec<NodeJob> {
+        let now = self.shared.cluster.now.mono;
+        let transfers = |reason| self.parts.rebalance.transfer_progress(reason, now);
+        let jobs = [
+            (JobKind::Rebuild, transfers(Reason::Rebuild)),
+            (JobKind::Refill, transfers(Reason::Refill)),
+            (JobKind::Transfer, transfers(Reason::RingChange)),
+            (JobKind::Cleanup, self.parts.rebalance.cleanup_progress(now)),
+            (JobKind::Scrub, self.parts.sync.scrub_progress(now)),
+        ];
+        jobs.into_iter()
+            .filter_map(|(kind, progress)| {
+                Some(NodeJob {
+                    kind,
+                    progress: progress?,
+                })
+            })
+            .collect()
     }
 
     /// The number of hints that this node holds for each replica.

@@ -120,16 +120,18 @@ impl HintIndex {
         })
     }
 
-    /// Returns, in order, the keys above `after` of the hints that this node keeps for `owner`.
+    /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.
     pub(crate) fn keys_after<'a>(
         &'a self,
         owner: NodeId,
         after: Option<&'a RecordKey>,
-    ) -> impl Iterator<Item = &'a RecordKey> + 'a {
+    ) -> impl Iterator<Item = (&'a RecordKey, usize)> + 'a {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let owed = self.owners.get(&owner);
         let keys = owed.map(|owed| owed.keys.range((start, Bound::Unbounded)));
-        keys.into_iter().flatten().map(|(key, _)| key)
+        keys.into_iter()
+            .flatten()
+            .map(|(key, hint)| (key, hint.bytes))
     }
 
     /// Returns the replicas for which this node keeps a hint of the key.

@@ -88,11 +88,6 @@ pub(crate) enum Caller {
     Lagging(NodeId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
     Tree(u64),
-    /// A peer that hands off a record to this node, which merges it.
-    Holder(NodeId, RpcId),
-    /// A peer that has handed off a record, which this node has now merged. The job reads the merged record
-    /// back, so that this node can send a receipt.
-    Receipt(NodeId, RpcId),
     /// A request for all hints that this node keeps of one key.
     Inquiry(u64),
     /// Tombstone garbage collection. Its job either reads a record to decide whether it may be
@@ -135,13 +130,7 @@ impl Caller {
             | Self::Lagging(..)
             | Self::Inquiry(_)
             | Self::Proposer(..) => false,
-            Self::Item(..)
-            | Self::Tree(_)
-            | Self::Holder(..)
-            | Self::Receipt(..)
-            | Self::Due(_)
-            | Self::Gc(_)
-            | Self::Nobody => true,
+            Self::Item(..) | Self::Tree(_) | Self::Due(_) | Self::Gc(_) | Self::Nobody => true,
         }
     }
 
@@ -149,15 +138,12 @@ impl Caller {
     /// request.
     pub(crate) const fn peer_awaiting_ack(self) -> Option<(NodeId, RpcId)> {
         match self {
-            Self::Peer(node, id) | Self::Holder(node, id) | Self::Proposer(node, id) => {
-                Some((node, id))
-            }
+            Self::Peer(node, id) | Self::Proposer(node, id) => Some((node, id)),
             Self::Op(_)
             | Self::Item(..)
             | Self::Reader(..)
             | Self::Lagging(..)
             | Self::Tree(_)
-            | Self::Receipt(..)
             | Self::Inquiry(_)
             | Self::Due(_)
             | Self::Gc(_)

@@ -119,7 +119,7 @@ impl Shared {
             repairs: Repairs::default(),
             peers: Peers::default(),
             clock: HybridClock::new(),
-            governor: Governor::default(),
+            governor: Governor::new(options.stored_ring.transfer_share),
             wakeups: Wakeups::default(),
             majorities: Majorities::default(),
             load: OpenRequests::default(),

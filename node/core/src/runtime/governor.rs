@@ -28,6 +28,7 @@ use quorate_gossip::Instant;
 use quorate_wire::Response;
 
 use self::latency::RequestLatency;
+use crate::model::transfer_share::TransferShare;
 
 /// The share of time that background work may take is given in thousandths; this is all of the time.
 pub(crate) const SHARE_ALL: u32 = 1_000;
@@ -49,8 +50,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
 
-/// The transfer share of a new cluster, in percent.
-pub(crate) const TRANSFER_PERCENT: u8 = 25;
 /// The time that a page is charged for each record and each KiB: about what the storage engine needs.
 const RECORD_TIME: Duration = Duration::from_micros(6);
 const KIB_TIME: Duration = Duration::from_micros(6);
@@ -121,8 +120,8 @@ pub(crate) const WORKS: [&str; 5] = ["compare", "scrub", "expiry", "transfer", "
 #[derive(Debug)]
 pub(crate) struct Governor {
     share: u32,
-    /// The least share of rebuilds, ring changes and hints, in thousandths.
-    transfer_share: u32,
+    /// The least share of rebuilds, ring changes and hints.
+    pub(crate) transfer_share: TransferShare,
     /// The pages moved so far have used up their share of the time until then.
     next_page: Instant,
     /// The round trip to the farthest member.
@@ -145,7 +144,7 @@ impl Default for Governor {
     fn default() -> Self {
         Self {
             share: SHARE_ALL,
-            transfer_share: u32::from(TRANSFER_PERCENT) * 10,
+            transfer_share: TransferShare::default(),
             next_page: Instant::START,
             distance: Duration::ZERO,
             asked: std::array::from_fn(|_| RequestLatency::new()),
@@ -160,6 +159,13 @@ impl Default for Governor {
 }
 
 impl Governor {
+    pub(crate) fn new(transfer_share: TransferShare) -> Self {
+        Self {
+            transfer_share,
+            ..Self::default()
+        }
+    }
+
     /// Records the latency of a client's request.
     pub(crate) fn record_latency(&mut self, asked: RequestKind, took: Duration) {
         self.asked[asked as usize].observe(took);
@@ -217,14 +223,6 @@ impl Governor {
         self.share
     }
 
-    /// The size of the next step, for a background job whose largest step is `most`. It shrinks with
-    /// the background share of time, but never below `least`. Small steps matter because a request
-    /// waits behind a whole step, however long the job pauses afterwards.
-    pub(crate) fn step_size(&self, most: u32, least: u32) -> usize {
-        let part = u64::from(most) * u64::from(self.share) / u64::from(SHARE_ALL);
-        usize::try_from(part).map_or(usize::MAX, |part| part.max(least as usize))
-    }
-
     /// Returns the share of time, in thousandths, that another node's background job may use on
     /// this node. Call it after each step of that job.
     pub(crate) fn grant_share_to_peer(&mut self) -> u32 {
@@ -238,21 +236,8 @@ impl Governor {
 
     /// Returns how long a background job must pause after a step of this duration.
     pub(crate) fn pause_after_step(&mut self, work: Work, step: Duration) -> Duration {
-        self.pause_after_peer_step(work, step, SHARE_ALL)
-    }
-
-    /// Returns the pause after a step, like [`pause_after_step`](Self::pause_after_step), for a background
-    /// job that also loads another node. `lent` is the share of time that the other node grants, in
-    /// thousandths.
-    pub(crate) fn pause_after_peer_step(
-        &mut self,
-        work: Work,
-        step: Duration,
-        lent: u32,
-    ) -> Duration {
         self.count_step(work, step);
-        let own = self.untracked_pause(step);
-        own.max(pause_at_share(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
+        self.untracked_pause(step)
     }
 
     /// Returns how long a rebuild, a ring change or hinted handoff must pause after a page. All their pages
@@ -262,11 +247,15 @@ impl Governor {
         let cost = RECORD_TIME * times(page.records) + KIB_TIME * times(page.bytes >> 10);
         self.count_step(Work::Transfer, cost);
         self.worked = true;
-        let share = self.share.min(page.peer_share).max(self.transfer_share);
+        let share = self
+            .share
+            .min(page.peer_share)
+            .max(self.transfer_share.thousandths());
         if share >= SHARE_ALL || cost.is_zero() {
             return Duration::ZERO;
         }
-        // The pauses for measurements must not come out of the share.
+        // The pauses for measurements must not come out of the share. They begin a window early, and may
+        // end a window late.
         let period = cost * SHARE_ALL / share * (ROUND - SILENT - 2) / ROUND;
         self.next_page = self.next_page.max(page.begun) + period;
         if self.next_page <= now {
@@ -312,6 +301,55 @@ mod tests {
         Instant::START + Duration::from_millis(ms)
     }
 
+    /// Returns the percentage of a minute for which an overloaded node moves pages, if each takes `page_ms`.
+    fn percent_for_pages(percent: u8, page_ms: u64) -> u128 {
+        let mut governor = Governor {
+            share: SHARE_LEAST,
+            ..Governor::default()
+        };
+        governor.transfer_share = TransferShare { stamp: 1, percent };
+        let mut begun = after(0);
+        for now in (0..60_000).map(after) {
+            governor.tick(now, 100, 100);
+            if begun + Duration::from_millis(page_ms) <= now {
+                let page = PageWork {
+                    records: 1_000,
+                    bytes: 0,
+                    begun,
+                    peer_share: SHARE_LEAST,
+                };
+                begun = now + governor.pause_after_page(now, page);
+            }
+        }
+        governor.time_spent_by_job()[Work::Transfer as usize]
+            .1
+            .as_millis()
+            .div_ceil(600)
+    }
+
+    #[test]
+    fn pages_get_the_transfer_share_under_any_load_also_if_they_wait_in_queues() {
+        for (percent, page_ms) in [(25, 6), (25, 16), (25, 23), (60, 6), (5, 6), (100, 6)] {
+            let got = percent_for_pages(percent, page_ms);
+            let least = u128::from(percent);
+            assert!((least..least + 10).contains(&got), "{got} % of {percent} %");
+        }
+    }
+
+    #[test]
+    fn pages_do_not_pause_at_rest() {
+        let page = PageWork {
+            records: 100_000,
+            bytes: 1 << 30,
+            begun: after(0),
+            peer_share: SHARE_ALL,
+        };
+        assert_eq!(
+            Governor::default().pause_after_page(after(0), page),
+            Duration::ZERO
+        );
+    }
+
     #[test]
     fn slow_requests_shrink_the_share_and_quiet_gives_it_back() {
         let mut governor = Governor::default();
@@ -341,18 +379,6 @@ mod tests {
             governor.tick(after(window * 200), 0, 100);
         }
         assert_eq!(governor.background_share(), SHARE_ALL);
-    }
-
-    #[test]
-    fn steps_are_as_large_as_the_share() {
-        let mut governor = Governor::default();
-        assert_eq!(governor.step_size(64, 8), 64);
-        for (share, step_size) in [(SHARE_ALL / 2, 32), (SHARE_ALL / 4, 16), (SHARE_LEAST, 8)] {
-            governor.share = share;
-            assert_eq!(governor.step_size(64, 8), step_size);
-        }
-        governor.share = SHARE_ALL;
-        assert_eq!(u32::try_from(governor.step_size(u32::MAX, 0)), Ok(u32::MAX));
     }
 
     #[test]
@@ -479,12 +505,17 @@ mod tests {
     fn what_another_node_lends_counts_if_it_is_less() {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
-        let step = Duration::from_millis(10);
-        let pause = governor.pause_after_peer_step(Work::Transfer, step, SHARE_ALL);
-        assert_eq!(pause, Duration::ZERO);
-        let pause = governor.pause_after_peer_step(Work::Transfer, step, SHARE_ALL / 2);
-        assert_eq!(pause, step);
-        let pause = governor.pause_after_peer_step(Work::Transfer, step, 0);
-        assert!(pause <= PAUSE_MAX && 40 * step < pause);
+        let mut pause = |ms, peer_share| {
+            let page = PageWork {
+                records: 1_000,
+                bytes: 0,
+                begun: after(ms),
+                peer_share,
+            };
+            governor.pause_after_page(after(ms), page).as_millis()
+        };
+        assert_eq!(pause(0, SHARE_ALL), 0);
+        assert_eq!(pause(100, SHARE_ALL / 2), 9);
+        assert_eq!(pause(200, 0), 18, "the transfer share is the least");
     }
 }

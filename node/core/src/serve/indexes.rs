@@ -8,9 +8,10 @@
 //!    changed since the scan, some of them are stale, which is harmless.
 //! 3. It stores that the index is built. Only then do this node's answers count.
 //!
-//! After a restart, an unfinished build begins again. So does every build after the store has lost records.
-//! A sweep comes first then. It deletes the entries of all indexes that are not built, because no query
-//! removes an entry whose record belongs to other nodes.
+//! A cursor is stored with each page, and a build goes on from there after a restart or a full disk. Every
+//! build begins again after the store has lost records. A sweep comes first then. It deletes the entries of
+//! all indexes that are neither built nor begun, because no query removes an entry whose record belongs to
+//! other nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{IndexBuild, IndexInfo};
+use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 
 use crate::{
     cluster::Cluster,
@@ -30,11 +31,16 @@ use crate::{
         context::Cx,
         derived::{BACKOFF, Derived, Maintenance, Trigger},
         governor::Work,
+        meter::{Meter, millionths_below},
     },
-    storage::{Bounds, BucketId, RecordKey, Table, Write, gap::Loss, index, scan::token_of},
+    storage::{
+        Bounds, BucketId, RecordKey, Table, Write,
+        gap::Loss,
+        index::{self, BuildCursor},
+        scan::token_of,
+    },
 };
 
-const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The indexes of one bucket that one scan builds.
@@ -42,6 +48,17 @@ const PAGE_BYTES: usize = 256 << 10;
 struct Build {
     bucket: BucketId,
     indexes: Arc<[IndexInfo]>,
+    meter: Meter,
+}
+
+impl Build {
+    fn cursor_at(&self, next: &Bytes) -> BuildCursor {
+        BuildCursor {
+            indexes: self.indexes.iter().map(|index| index.id).collect(),
+            next: next.clone(),
+            bytes: self.meter.bytes(),
+        }
+    }
 }
 
 /// The next step of the work.
@@ -61,6 +78,8 @@ pub(crate) struct Indexes {
     /// The indexes of each bucket that has any.
     defined: BTreeMap<BucketId, Arc<[IndexInfo]>>,
     built: BTreeSet<u64>,
+    /// How far the unfinished build is on disk.
+    cursor: Option<BuildCursor>,
     /// True if the store may have entries of dropped indexes, or of lost records.
     must_sweep: bool,
     step: Option<Step>,
@@ -76,6 +95,10 @@ impl Derived for Indexes {
         let ids = self.ids();
         self.must_sweep |= !before.is_subset(&ids);
         self.built.retain(|id| ids.contains(id));
+        if let Some(cursor) = &mut self.cursor {
+            cursor.indexes.retain(|id| ids.contains(id));
+        }
+        self.cursor.take_if(|cursor| cursor.indexes.is_empty());
         if let Some(Step::Read(build, _) | Step::Finish(build)) = &self.step
             && build.indexes.iter().any(|index| !ids.contains(&index.id))
         {
@@ -106,11 +129,12 @@ impl Derived for Indexes {
     fn invalidate(&mut self, _cx: &Cx<'_>, _loss: Loss) {
         self.must_sweep = true;
         self.built.clear();
+        self.cursor = None;
         self.step = None;
     }
 
     fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
-        Some(index::store_built_indexes(&BTreeSet::new()))
+        Some(index::store_built_indexes(&BTreeSet::new(), None))
     }
 
     fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
@@ -123,10 +147,13 @@ impl Derived for Indexes {
             // The store replaces a damaged file by itself.
             Trigger::Scanned { page: Err(_), .. } => Maintenance::Wait(BACKOFF),
             Trigger::Written => {
+                if let Some(Step::Read(build, next)) = &self.step {
+                    self.cursor = Some(build.cursor_at(next));
+                }
                 self.finish_build(cx);
                 Maintenance::Wait(cx.governor.pause_after_step(Work::Index, busy))
             }
-            // The build or the sweep begins again.
+            // The sweep begins again, and the build returns to its cursor.
             Trigger::Refused => {
                 self.must_sweep |= matches!(self.step.take(), Some(Step::Sweep(_)) | None);
                 Maintenance::Wait(BACKOFF)
@@ -141,6 +168,7 @@ impl Indexes {
         Self {
             defined: BTreeMap::new(),
             built: stored.map_or_else(BTreeSet::new, |value| index::parse_built(value)),
+            cursor: stored.and_then(|value| index::parse_build_cursor(value)),
             must_sweep: stored.is_some(),
             step: None,
         }
@@ -153,11 +181,11 @@ impl Indexes {
 
     /// Returns the indexes that this node has not built, with its progress.
     pub(crate) fn builds_in_progress(&self, cluster: &Cluster) -> Vec<IndexBuild> {
-        let percent = |index: &IndexInfo| match &self.step {
-            Some(Step::Read(build, from)) if build.indexes.contains(index) => {
-                u8::try_from(token_of(from) / (u64::MAX / 100 + 1)).unwrap_or(0)
+        let progress = |index: &IndexInfo| match &self.step {
+            Some(Step::Read(build, _) | Step::Finish(build)) if build.indexes.contains(index) => {
+                build.meter.progress(cluster.now.mono)
             }
-            Some(_) | None => 0,
+            Some(_) | None => JobProgress::default(),
         };
         let mut building = Vec::new();
         for bucket in cluster.locally_indexed_buckets().values() {
@@ -168,7 +196,7 @@ impl Indexes {
             building.extend(unbuilt.map(|index| IndexBuild {
                 bucket: bucket.name.clone(),
                 index: index.name.clone(),
-                percent: percent(index),
+                progress: progress(index),
             }));
         }
         building
@@ -190,31 +218,45 @@ impl Indexes {
                     Table::Objects,
                     Bounds {
                         only,
-                        ..page_bounds(from.clone())
+                        ..page_bounds(cx, from.clone())
                     },
                 )
             }
-            Some(Step::Sweep(from)) => Maintenance::Scan(Table::Index, page_bounds(from.clone())),
-            Some(Step::Finish(_)) | None => self.begin_sweep_or_build(is_blocked),
+            Some(Step::Sweep(from)) => {
+                Maintenance::Scan(Table::Index, page_bounds(cx, from.clone()))
+            }
+            Some(Step::Finish(_)) | None => self.begin_sweep_or_build(cx, is_blocked),
         }
     }
 
-    /// Begins a sweep, or else the build of the next bucket's new indexes.
-    fn begin_sweep_or_build(&mut self, is_blocked: bool) -> Maintenance {
+    /// Begins a sweep, or else resumes the unfinished build, or builds the next bucket's new indexes.
+    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> Maintenance {
+        let cursor = self.cursor.as_ref();
+        let (from, bytes) = cursor.map_or((Bytes::new(), 0), |cursor| {
+            (cursor.next.clone(), cursor.bytes)
+        });
+        let meter = Meter::new(cx.now.mono, bytes, millionths_below(token_of(&from)));
+        let is_next = |index: &&IndexInfo| match cursor {
+            Some(cursor) => cursor.indexes.contains(&index.id),
+            None => !self.is_built(index.id),
+        };
         let mut builds = self.defined.iter().map(|(&bucket, indexes)| {
-            let unbuilt = indexes.iter().filter(|index| !self.is_built(index.id));
-            let indexes = unbuilt.cloned().collect();
-            Build { bucket, indexes }
+            let indexes = indexes.iter().filter(is_next).cloned().collect();
+            Build {
+                bucket,
+                indexes,
+                meter,
+            }
         });
         let step = match builds.find(|build| !build.indexes.is_empty()) {
             _ if self.must_sweep => Step::Sweep(Bytes::new()),
             Some(_) if is_blocked => return Maintenance::Wait(BACKOFF),
-            Some(build) => Step::Read(build, Bytes::new()),
+            Some(build) => Step::Read(build, from),
             None => return Maintenance::Idle,
         };
         self.step = Some(step);
         self.must_sweep = false;
-        Maintenance::Write(vec![index::store_built_indexes(&self.built)])
+        Maintenance::Write(vec![index::store_built_indexes(&self.built, cursor)])
     }
 
     /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
@@ -227,6 +269,7 @@ impl Indexes {
             cx.cluster.gaps.is_empty(),
             "a gap ends the build of an index"
         );
+        self.cursor = None;
         let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
         for index in build.indexes.iter() {
             self.built.insert(index.id);
@@ -247,9 +290,21 @@ impl Indexes {
         let (writes, step) = match self.step.clone() {
             Some(Step::Read(build, from)) => match self.index_records(cx, build, page, more) {
                 (_, Step::Read(_, next)) if next == from => return Maintenance::Wait(BACKOFF),
-                (writes, step) => (writes, Some(step)),
+                (mut writes, step) => {
+                    if let Step::Read(build, next) = &step {
+                        writes.push(index::store_built_indexes(
+                            &self.built,
+                            Some(&build.cursor_at(next)),
+                        ));
+                    }
+                    (writes, Some(step))
+                }
             },
-            Some(Step::Sweep(_)) => sweep_dropped_entries(&self.built, page),
+            Some(Step::Sweep(_)) => {
+                let mut live = self.built.clone();
+                live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
+                sweep_dropped_entries(&live, page)
+            }
             // An index of the build was dropped meanwhile.
             Some(Step::Finish(_)) | None => return self.next_step(cx),
         };
@@ -261,7 +316,7 @@ impl Indexes {
     fn index_records(
         &self,
         cx: &mut Cx<'_>,
-        build: Build,
+        mut build: Build,
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> (Vec<Write>, Step) {
@@ -283,6 +338,9 @@ impl Indexes {
                 cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);
                 return (writes, Step::Read(build, store_key.clone()));
             }
+            build
+                .meter
+                .advance(cx.now.mono, value.len() as u64, millionths_below(key.token));
             let entries = held.index_entries(&key, &build.indexes, None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();
             writes.extend(entries.into_iter().map(index::put));
@@ -293,13 +351,14 @@ impl Indexes {
         let new = build.indexes.iter().map(|index| index.id);
         writes.push(index::store_built_indexes(
             &self.built.iter().copied().chain(new).collect(),
+            None,
         ));
         (writes, Step::Finish(build))
     }
 }
 
-const fn page_bounds(from: Bytes) -> Bounds {
-    Bounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES)
+fn page_bounds(cx: &Cx<'_>, from: Bytes) -> Bounds {
+    Bounds::new(from, Bytes::new(), 2 * cx.limits.slice_keys(), PAGE_BYTES)
 }
 
 /// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.

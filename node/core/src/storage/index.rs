@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use quorate_wire::{IndexInfo, TermKind};
 use serde_json::value::RawValue;
 
@@ -45,19 +45,57 @@ pub const META_BUILT_KEY: &[u8] = b"indexes-built";
 
 const BUILT: Format = Format {
     magic: *b"QIDX",
-    version: 1,
+    version: 2,
 };
 
-/// Returns the write that stores which indexes this node has built.
-pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>) -> Write {
-    let value = BUILT.encode(|out| out.extend(ids.iter().flat_map(|id| id.to_le_bytes())));
+/// How far an unfinished build has come.
+#[derive(Clone, Debug)]
+pub(crate) struct BuildCursor {
+    pub(crate) indexes: BTreeSet<u64>,
+    /// The records before this store key have their entries.
+    pub(crate) next: Bytes,
+    /// The bytes of those records.
+    pub(crate) bytes: u64,
+}
+
+/// Returns the write that stores which indexes this node has built, and how far it is with the next ones.
+/// Both are one value, so whatever voids the built indexes also voids the cursor.
+pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>, cursor: Option<&BuildCursor>) -> Write {
+    let encode = |ids: &BTreeSet<u64>| -> Vec<u8> {
+        let numbers = std::iter::once(ids.len() as u64).chain(ids.iter().copied());
+        numbers.flat_map(u64::to_le_bytes).collect()
+    };
+    let value = BUILT.encode(|out| {
+        out.extend(encode(ids));
+        if let Some(cursor) = cursor {
+            out.extend(encode(&cursor.indexes));
+            out.extend(cursor.bytes.to_le_bytes());
+            out.extend_from_slice(&cursor.next);
+        }
+    });
     Write::meta(META_BUILT_KEY, value)
 }
 
 /// Reads the ids of the built indexes. If that is damaged, no index is built.
 pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
-    let (ids, _) = BUILT.decode(value).unwrap_or_default().as_chunks();
-    ids.iter().copied().map(u64::from_le_bytes).collect()
+    take_ids(&mut BUILT.decode(value).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Reads the cursor that is stored with the built indexes, if there is one.
+pub(crate) fn parse_build_cursor(value: &[u8]) -> Option<BuildCursor> {
+    let mut body = BUILT.decode(value).ok()?;
+    take_ids(&mut body)?;
+    Some(BuildCursor {
+        indexes: take_ids(&mut body)?,
+        bytes: body.try_get_u64_le().ok()?,
+        next: Bytes::copy_from_slice(body),
+    })
+}
+
+fn take_ids(body: &mut &[u8]) -> Option<BTreeSet<u64>> {
+    (0..body.try_get_u64_le().ok()?)
+        .map(|_| body.try_get_u64_le().ok())
+        .collect()
 }
 
 /// Returns the terms of a value in one index, as bytes that are ordered like the terms.

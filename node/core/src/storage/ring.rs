@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_ring::{BadRing, ClusterConfig, Ring, Staged};
 use quorate_wire::QuarantineReason;
 
-use crate::storage::{
-    gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
-    quarantine::{self, META_QUARANTINE_KEY},
+use crate::{
+    model::transfer_share::TransferShare,
+    storage::{
+        Write,
+        gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
+        metadata::Format,
+        quarantine::{self, META_QUARANTINE_KEY},
+    },
 };
 
 /// Key of the configuration in force in [`Table::Meta`](crate::storage::Table::Meta).
@@ -28,6 +33,12 @@ pub(crate) const META_AGREED_KEY: &[u8] = b"sites-agreed";
 /// The key of the scrub's progress.
 pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
 
+const META_SHARE_KEY: &[u8] = b"transfer-share";
+const SHARE: Format = Format {
+    magic: *b"QSHR",
+    version: 1,
+};
+
 /// What a data directory stores about the cluster configuration.
 #[derive(Clone, Debug, Default)]
 pub struct StoredRing {
@@ -36,6 +47,7 @@ pub struct StoredRing {
     pub(crate) staged: Option<Staged>,
     pub(crate) pulled: Option<Bytes>,
     pub(crate) clean: Option<Bytes>,
+    pub(crate) transfer_share: TransferShare,
     pub(crate) gc_epochs: GcEpochs,
     /// The list of built indexes, if this node has ever had an index.
     pub(crate) indexes: Option<Bytes>,
@@ -78,6 +90,9 @@ impl StoredRing {
             acceptor: get(META_ACCEPTOR_KEY)?,
             pulled: get(META_PULLED_KEY)?,
             clean: get(META_CLEAN_KEY)?,
+            transfer_share: get(META_SHARE_KEY)?
+                .and_then(|bytes| parse_transfer_share(&bytes))
+                .unwrap_or_default(),
             agreed: get(META_AGREED_KEY)?,
             due: get(super::due::META_BUILT_KEY)?,
             scrub: get(META_SCRUB_KEY)?,
@@ -108,4 +123,21 @@ impl StoredRing {
     pub const fn config(&self) -> Option<&ClusterConfig> {
         self.config.as_ref()
     }
+}
+
+pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
+    let value = SHARE.encode(|out| {
+        out.put_u64_le(share.stamp);
+        out.put_u8(share.percent);
+    });
+    Write::meta(META_SHARE_KEY, value)
+}
+
+/// Returns `None` if the setting is damaged. The node then learns it from its peers.
+fn parse_transfer_share(bytes: &[u8]) -> Option<TransferShare> {
+    let mut body = SHARE.decode(bytes).ok()?;
+    Some(TransferShare {
+        stamp: body.try_get_u64_le().ok()?,
+        percent: body.try_get_u8().ok()?,
+    })
 }

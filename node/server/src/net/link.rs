@@ -384,10 +384,11 @@ impl Link {
         else {
             return "no streams".to_owned();
         };
-        // Set the stream priorities: gossip and control messages first, then requests, then
-        // background transfers and published messages.
+        // Control messages go first, and published ones last. Priorities are strict, so requests and
+        // transfers have the same, and take turns. Otherwise a full link would stop every rebuild.
         let _ = control.set_priority(2);
         let _ = data.set_priority(1);
+        let _ = bulk.set_priority(1);
         self.set_connection(Some(connection.clone()));
         let nothing = async {
             let mut unexpected = Vec::new();

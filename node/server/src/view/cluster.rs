@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
-    BucketInfo, ClusterStatus, IndexBuild, NodeState, NodeStatus, PairStatus, RepairReport, SiteLag,
+    BucketInfo, ClusterStatus, IndexBuild, NodeJob, NodeState, NodeStatus, PairStatus,
+    RepairReport, SiteLag,
 };
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
@@ -139,6 +140,7 @@ struct NodeView<'a> {
     rebuilding: bool,
     draining: bool,
     building: &'a [IndexBuild],
+    jobs: &'a [NodeJob],
     repaired: u64,
     gaps: u64,
     #[serde(rename = "quarantined")]
@@ -188,6 +190,7 @@ impl<'a> NodeView<'a> {
             rebuilding: node.rebuilding,
             draining: node.draining,
             building: &node.building,
+            jobs: &node.jobs,
             repaired: node.repaired,
             gaps: node.gaps,
             quarantine: node.quarantine,

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytesize::ByteSize;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use quorate_wire::JobProgress;
 
 /// The maximum length of a duration's text. `humantime` may panic on texts that add up to exactly
 /// 2^64 seconds, and all of those are longer than this.
@@ -62,6 +63,19 @@ pub fn duration(seconds: u64) -> String {
         60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
         3_600..86_400 => format!("{}h{:02}m", seconds / 3_600, seconds % 3_600 / 60),
         _ => format!("{}d{:02}h", seconds / 86_400, seconds % 86_400 / 3_600),
+    }
+}
+
+/// Formats the progress of a job, for example `40 %, 1.5 GiB, 20.0 MiB/s, about 1m55s left`.
+pub fn progress(job: JobProgress) -> String {
+    let done = format!("{} %, {}", job.millionths / 10_000, size(job.bytes));
+    match job.seconds_left {
+        Some(left) => format!(
+            "{done}, {}/s, about {} left",
+            size(job.bytes_per_second),
+            duration(left)
+        ),
+        None => done,
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::join_all;
 use quorate_client::Client;
-use quorate_wire::{ClusterStatus, ErrorCode, TermKind};
+use quorate_wire::{ClusterStatus, ErrorCode, JobProgress, TermKind};
 use serde::Serialize;
 use serde_json::json;
 
@@ -73,7 +73,7 @@ pub(crate) enum IndexCommand {
 #[derive(Serialize)]
 struct Builder<'a> {
     node: &'a str,
-    percent: u8,
+    progress: JobProgress,
 }
 
 fn builders<'a>(status: &'a ClusterStatus, bucket: &str, index: &str) -> Vec<Builder<'a>> {
@@ -85,15 +85,19 @@ fn builders<'a>(status: &'a ClusterStatus, bucket: &str, index: &str) -> Vec<Bui
     builds
         .map(|(node, build)| Builder {
             node: &node.name,
-            percent: build.percent,
+            progress: build.progress,
         })
         .collect()
 }
 
 fn state(builders: &[Builder<'_>]) -> String {
-    let each = builders
-        .iter()
-        .map(|builder| format!("{} {} %", builder.node, builder.percent));
+    let each = builders.iter().map(|builder| {
+        format!(
+            "{} {} %",
+            builder.node,
+            builder.progress.millionths / 10_000
+        )
+    });
     match each.collect::<Vec<_>>().join(", ") {
         none if none.is_empty() => "built".to_owned(),
         some => format!("building: {some}"),
@@ -253,7 +257,7 @@ async fn wait(
             Err(error) if error.code().exit_code() != ErrorCode::Unavailable.exit_code() => {
                 return Err(error.into());
             }
-            _ if !builders.is_empty() => state(&builders),
+            _ if !builders.is_empty() => "nodes are building it".to_owned(),
             Ok(_) => return Ok(()),
             Err(error) => error.to_string(),
         };
@@ -263,7 +267,12 @@ async fn wait(
                 format!("index {name} is not built yet: {reason}"),
             ));
         }
-        told.waits_for(&[reason]);
+        told.waits_for_jobs(
+            &reason,
+            builders
+                .iter()
+                .map(|builder| (builder.node, builder.progress)),
+        );
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }

@@ -11,10 +11,9 @@ use quorate_client::{Client, tools};
 use quorate_ring::{Phase, SiteCounts};
 use quorate_server::view::{
     ring::{PlanView, TransfersView, fraction},
-    text::{duration, size},
+    text::{progress, size},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -285,6 +284,7 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
         Right("TRANSFERS"),
         Right("BYTES"),
         Left("CLEANUP"),
+        LeftIfUsed("PROGRESS"),
     ];
     let rows = answer.transfers.iter().map(|row| {
         [
@@ -299,6 +299,7 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
                 "not known yet"
             }
             .to_owned(),
+            row.progress.map(progress).unwrap_or_default(),
         ]
     });
     let mut lines = vec![state_line(answer)];
@@ -315,91 +316,15 @@ pub(crate) struct TransfersArgs {
     watch: bool,
 }
 
-/// The progress of a ring change, with its speed once that is known.
-#[derive(Serialize)]
-struct WatchedTransfers<'a> {
-    #[serde(flatten)]
-    transfers: TransfersView<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bytes_per_second: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    seconds_left: Option<u64>,
-}
-
-impl<'a> WatchedTransfers<'a> {
-    fn new(answer: &'a RingStatus) -> Self {
-        Self {
-            transfers: TransfersView::new(answer),
-            bytes_per_second: None,
-            seconds_left: None,
-        }
-    }
-}
-
-/// Measures the speed of a ring change since the first query for its progress.
-struct TransferPace {
-    begun: Instant,
-    epoch: u64,
-    done: u32,
-    bytes: u64,
-}
-
-impl TransferPace {
-    fn of(answer: &RingStatus) -> Self {
-        let (done, _, bytes) = Self::sums(answer);
-        Self {
-            begun: Instant::now(),
-            epoch: answer.epoch,
-            done,
-            bytes,
-        }
-    }
-
-    /// Completed transfers, all transfers, and bytes received, summed over all nodes.
-    fn sums(answer: &RingStatus) -> (u32, u32, u64) {
-        let rows = answer.transfers.iter();
-        rows.fold((0, 0, 0), |(done, total, bytes), row| {
-            (done + row.done, total + row.total, bytes + row.bytes)
-        })
-    }
-
-    /// Returns the bytes per second of all nodes together, and the seconds left at that speed. Each
-    /// step of a ring change has its own transfers, so a new step restarts the measurement.
-    fn look(&mut self, answer: &RingStatus) -> Option<(u64, u64)> {
-        let (done, total, bytes) = Self::sums(answer);
-        if answer.epoch != self.epoch || done < self.done || bytes < self.bytes {
-            *self = Self::of(answer);
-        }
-        let millis = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let since = u64::from(done - self.done);
-        let left = u64::from(total - done.min(total));
-        if since == 0 || left == 0 || millis == 0 {
-            return None;
-        }
-        let per_second = (bytes - self.bytes).saturating_mul(1_000) / millis;
-        Some((per_second, left * millis / since / 1_000))
-    }
-}
-
 impl TransfersArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let people = out.format() == OutputFormat::Table && !out.is_kept();
         let mut screen = (people && io::stdout().is_terminal()).then(Screen::default);
         let mut told = Vec::new();
-        let mut pace: Option<TransferPace> = None;
         loop {
             let answer = client.admin().transfers().await?;
-            let mut lines = transfers_lines(&answer);
-            let mut view = WatchedTransfers::new(&answer);
-            let left = pace
-                .get_or_insert_with(|| TransferPace::of(&answer))
-                .look(&answer);
-            if let Some((per_second, seconds)) = left {
-                let speed = size(per_second);
-                lines.push(format!("{speed}/s, about {} left", duration(seconds)));
-                view.bytes_per_second = Some(per_second);
-                view.seconds_left = Some(seconds);
-            }
+            let lines = transfers_lines(&answer);
+            let view = TransfersView::new(&answer);
             let over = !self.watch || is_over(&answer);
             if !over && out.format() == OutputFormat::Json && !out.is_kept() && lines != told {
                 out.answer(&view, Vec::new)?;
@@ -482,38 +407,28 @@ pub(crate) async fn wait(
             let code = quorate_wire::ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));
         }
-        told.waits_for(&[delay]);
+        let rows = answer.transfers.iter();
+        told.waits_for_jobs(
+            &delay,
+            rows.filter_map(|row| Some((row.node.as_str(), row.progress?))),
+        );
         tokio::time::sleep(LOOK).await;
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn answer(epoch: u64, done: u32, bytes: u64) -> RingStatus {
-        let row = TransferRow {
-            done,
-            total: 10,
-            bytes,
-            ..TransferRow::default()
-        };
-        RingStatus {
-            epoch,
-            transfers: vec![row],
-            ..RingStatus::default()
-        }
-    }
-
-    #[test]
-    fn the_time_left_follows_the_pace_since_it_is_watched() {
-        let mut pace = TransferPace::of(&answer(2, 1, 100));
-        assert_eq!(pace.look(&answer(2, 1, 100)), None);
-        pace.begun -= Duration::from_secs(4);
-        let (per_second, seconds) = pace.look(&answer(2, 3, 4_100)).unwrap();
-        assert!((990..=1_000).contains(&per_second), "{per_second}");
-        assert_eq!(seconds, 14);
-        assert_eq!(pace.look(&answer(3, 0, 0)), None, "another step");
-        assert_eq!((pace.epoch, pace.done), (3, 0));
-    }
+/// Runs `ring transfer-share`.
+pub(crate) async fn transfer_share(
+    client: &Client,
+    percent: Option<u8>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let percent = match percent {
+        Some(percent) => client.admin().set_transfer_share(percent).await?,
+        None => client.admin().transfer_share().await?,
+    };
+    out.answer(json!({ "percent": percent }), || {
+        vec![format!(
+            "rebuilds, ring changes and hints get at least {percent} % of a busy node's time"
+        )]
+    })
 }

@@ -6,9 +6,9 @@ use quorate_client::Client;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView},
-    text::{duration, size},
+    text::{duration, progress, size},
 };
-use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus, SiteLag};
+use quorate_wire::{ClusterStatus, NodeState, NodeStatus, SiteLag};
 
 use super::rotation::unfinished_step;
 use crate::cli::{
@@ -136,6 +136,7 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
     lines.extend(node_table(nodes));
     let sites = SiteView::all(nodes);
     lines.extend(site_table(&sites));
+    lines.extend(nodes.iter().flat_map(job_lines));
     let lost: Vec<&str> = sites
         .iter()
         .filter(|site| site.up == 0)
@@ -164,6 +165,20 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
     let remarks = remarks.chain(status.under_replicated.iter().map(ToString::to_string));
     lines.extend(remarks.map(|text| format!("! {text}")));
     lines
+}
+
+/// Returns a line for each long job of a node.
+fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
+    let jobs = node
+        .jobs
+        .iter()
+        .map(|job| (job.kind.to_string(), job.progress));
+    let builds = node.building.iter().map(|build| {
+        let what = format!("build of index {} of bucket {}", build.index, build.bucket);
+        (what, build.progress)
+    });
+    jobs.chain(builds)
+        .map(|(what, job)| format!("{what} on {}: {}", node.name, progress(job)))
 }
 
 /// Returns a remark for each failed connection between two nodes that are up.
@@ -229,16 +244,6 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
     if node.rebuilding {
         remarks.push(format!(
             "{name} is rebuilding: its copies do not count for reads"
-        ));
-    }
-    for IndexBuild {
-        bucket,
-        index,
-        percent,
-    } in &node.building
-    {
-        remarks.push(format!(
-            "{name} builds index {index} of bucket {bucket}: {percent} %"
         ));
     }
     if node.quarantine > 0 {

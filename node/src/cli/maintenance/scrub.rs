@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, note},
+        output::Out,
         table::{
             Column::{Left, Right},
             table,
         },
+        watch::WaitNotes,
     },
 };
 
@@ -41,7 +42,7 @@ fn scrubs_json(rows: &[ScrubStatus], goals: &BTreeMap<String, u64>) -> Value {
             "node": row.node, "silent": row.silent, "done": done, "running": row.running,
             "reached": f64::from(row.reached_millionths) / 1e6, "passes": row.passes,
             "records": row.records, "bytes": row.bytes, "damaged": row.damaged,
-            "ended_ms_ago": row.ended_ms_ago,
+            "ended_ms_ago": row.ended_ms_ago, "progress": row.progress,
         })
     });
     json!({ "nodes": rows.collect::<Vec<_>>() })
@@ -93,7 +94,7 @@ impl ScrubArgs {
                 lines
             });
         }
-        let mut told = Vec::new();
+        let mut told = WaitNotes::default();
         loop {
             let open = open(&rows, &goals);
             if open.is_empty() {
@@ -105,13 +106,13 @@ impl ScrubArgs {
                 failure.details = scrubs_json(&rows, &goals);
                 return Err(failure);
             }
-            let lines = scrub_lines(&rows);
-            if lines != told {
-                for line in &lines {
-                    note(line);
-                }
-                told = lines;
-            }
+            let jobs = rows
+                .iter()
+                .filter_map(|row| Some((row.node.as_str(), row.progress?)));
+            told.waits_for_jobs(
+                &format!("the scrub is not finished on {}", open.join(", ")),
+                jobs,
+            );
             tokio::time::sleep(LOOK_EVERY).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.

@@ -6,10 +6,11 @@
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use quorate_wire::ErrorCode;
+use quorate_server::view::text::progress;
+use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
 use super::output::{Out, OutputFormat, Stdout, note};
@@ -17,6 +18,9 @@ use crate::cli::failure::Failure;
 
 /// The interval between queries.
 const EVERY: Duration = Duration::from_secs(1);
+
+/// The interval between notes that differ only in their figures.
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// An answer, as JSON and as lines for people.
 pub(crate) struct Rendered {
@@ -60,15 +64,30 @@ pub(crate) async fn watch(
 #[derive(Default)]
 pub(crate) struct WaitNotes {
     last: String,
+    printed: Option<Instant>,
 }
 
 impl WaitNotes {
     /// Prints the first reason, unless it is the one that was printed last.
     pub(crate) fn waits_for(&mut self, reasons: &[String]) {
-        let first = reasons.first().cloned().unwrap_or_default();
-        if first != self.last {
-            note(&format!("waiting: {first}"));
-            self.last = first;
+        self.waits_for_jobs(reasons.first().map_or("", String::as_str), []);
+    }
+
+    /// Prints a reason with the progress of a job on each node. Repeats that now and then while jobs run.
+    pub(crate) fn waits_for_jobs<'a>(
+        &mut self,
+        reason: &str,
+        jobs: impl IntoIterator<Item = (&'a str, JobProgress)>,
+    ) {
+        let mut jobs = jobs.into_iter().peekable();
+        let is_due = self.printed.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
+        if reason != self.last || (is_due && jobs.peek().is_some()) {
+            note(&format!("waiting: {reason}"));
+            for (node, job) in jobs {
+                note(&format!("  {node}: {}", progress(job)));
+            }
+            reason.clone_into(&mut self.last);
+            self.printed = Some(Instant::now());
         }
     }
 }

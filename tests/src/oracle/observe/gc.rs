@@ -179,7 +179,11 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
             gc_epoch,
             ..
         } => look(key, record, *gc_epoch),
-        Message::Handoff { request, .. } => look(&request.key, &request.record, request.gc_epoch),
+        Message::Handoff { request, .. } => {
+            for sent in &request.records {
+                look(&sent.key, &sent.record, sent.gc_epoch);
+            }
+        }
         Message::Relay(relay) => look(&relay.key, &relay.record, relay.gc_epoch),
         Message::Tree { body, .. } => match body {
             TreeMessage::Push { records } => {

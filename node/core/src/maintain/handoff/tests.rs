@@ -1,17 +1,22 @@
-//! Handoffs to owners whose queues are shorter than a batch.
+//! Pages of handoffs on both sides, and when a cleanup runs.
 
-use std::collections::BTreeMap;
-
+use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
-use quorate_wire::Limit;
+use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};
 
+use super::record_hash;
 use crate::{
-    message::{Message, RpcId, Verdict, hint::HintMessage},
+    message::{
+        Message, RpcId, Verdict,
+        handoff::{Handoff, HandoffRecord, Receipt},
+        hint::HintMessage,
+        ring::RingMessage,
+    },
     model::{
         gc_epoch::GcEpoch,
         versions::tests::sample::{minter, put},
     },
-    node::fixture::{Fixture, node, settled},
+    node::fixture::{Fixture, moving, node, settled},
     storage::Table,
 };
 
@@ -34,37 +39,219 @@ fn holder() -> (Fixture, ClusterConfig, Vec<String>) {
     (fixture, config, keys)
 }
 
-/// Plays the owners for 30 seconds. Each sees a burst in another order, and refuses all but its beginning.
-fn take_few_of_each_burst(fixture: &mut Fixture) {
+fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
+    fixture.take(|message| match message {
+        Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
+        _ => None,
+    })
+}
+
+fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<Verdict>) {
     let written = put(None, &mut minter(9), 9, &[], Some("value"));
+    let verdicts = verdicts
+        .into_iter()
+        .map(|verdict| (verdict, written.clock().clone()))
+        .collect();
+    let reply = Receipt {
+        verdicts,
+        share: 1_000,
+    };
+    fixture.answer(owner, Message::Receipt { id, reply });
+}
+
+/// Plays the owners for 30 seconds. Each takes another few records of a page, and refuses the rest.
+fn take_few_of_each_burst(fixture: &mut Fixture) {
     for _ in 0..600 {
         fixture.pass(50);
-        let mut bursts: BTreeMap<NodeId, Vec<RpcId>> = BTreeMap::new();
-        for (owner, id) in fixture.handoffs() {
-            bursts.entry(owner).or_default().push(id);
-        }
-        for (number, (owner, mut burst)) in bursts.into_iter().enumerate() {
-            let shift = number * burst.len() / 3;
-            burst.rotate_left(shift);
-            for (position, id) in burst.into_iter().enumerate() {
-                let verdict = if position < QUEUE {
-                    Verdict::Durable
-                } else {
-                    Verdict::Overloaded(Limit::StoreQueueBytes)
-                };
-                fixture.receipt(owner, id, verdict, written.clock());
-            }
+        for (number, (owner, (id, records))) in take_pages(fixture).into_iter().enumerate() {
+            let mut verdicts = vec![Verdict::Durable; QUEUE];
+            verdicts.resize(records.len(), Verdict::Overloaded(Limit::StoreQueueBytes));
+            verdicts.rotate_right(number % 3 * records.len() / 3);
+            answer(fixture, owner, id, verdicts);
         }
     }
 }
 
-#[test]
-fn a_cleanup_ends_although_the_owners_refuse_most_of_a_full_batch() {
+/// Returns a node that has just lost 200 records with this value.
+fn former_owner(value: &str) -> Fixture {
     let (mut fixture, config, keys) = holder();
     for key in &keys {
-        fixture.plant(key, fixture.record(key, "value"));
+        fixture.plant(key, fixture.record(key, value));
     }
     fixture.adopt(&config);
+    fixture
+}
+
+/// Hands off records with these keys to the node.
+fn hand_off(
+    fixture: &mut Fixture,
+    keys: std::ops::Range<u32>,
+    change: fn(&Fixture, &mut HandoffRecord),
+) {
+    let records = keys.map(|key| {
+        let key = key.to_string();
+        let mut sent = HandoffRecord {
+            key: fixture.record_key(&key),
+            record: fixture.record(&key, "value"),
+            hash: None,
+            gc_epoch: GcEpoch::ZERO,
+        };
+        change(fixture, &mut sent);
+        sent
+    });
+    let request = Handoff {
+        records: records.collect(),
+    };
+    let epoch = fixture.config().epoch;
+    fixture.hear(
+        2,
+        Message::Handoff {
+            id: RpcId(1),
+            epoch,
+            request,
+        },
+    );
+}
+
+/// Takes the node's receipts, and returns for each record whether it is confirmed.
+fn confirmed(fixture: &mut Fixture) -> Vec<bool> {
+    let receipts = fixture.take(|message| match message {
+        Message::Receipt { reply, .. } => Some(reply.verdicts.clone()),
+        _ => None,
+    });
+    receipts
+        .into_iter()
+        .flat_map(|(_, verdicts)| verdicts)
+        .map(|(verdict, _)| verdict == Verdict::Durable)
+        .collect()
+}
+
+#[test]
+fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_records() {
+    let mut fixture = former_owner("value");
+    let pages = take_pages(&mut fixture);
+    assert_eq!(pages.len(), 3);
+    fixture.hold_disk();
+    for (number, (owner, (id, _))) in pages.into_iter().enumerate() {
+        let mut verdicts = vec![Verdict::Durable; 199];
+        verdicts[number] = Verdict::Stored;
+        answer(&mut fixture, owner, id, verdicts);
+    }
+    fixture.release_one();
+    assert_eq!(fixture.lose_held(), 0);
+    assert_eq!(fixture.table(Table::Objects).len(), 4);
+}
+
+#[test]
+fn an_owner_stores_a_page_in_one_write() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    hand_off(&mut fixture, 0..200, |_, _| {});
+    assert!(confirmed(&mut fixture).is_empty());
+    fixture.release_one();
+    assert_eq!(confirmed(&mut fixture), [true; 200]);
+}
+
+#[test]
+fn a_cleanup_pipelines_hashes_and_sends_only_the_values_that_an_owner_lacks() {
+    let mut fixture = former_owner(&"v".repeat(3_000));
+    let pages = take_pages(&mut fixture);
+    assert_eq!(pages.len(), 9);
+    for (owner, (id, records)) in pages {
+        assert!(records.iter().all(|sent| sent.record.is_empty()));
+        let mut verdicts = vec![Verdict::Durable; records.len()];
+        verdicts[0] = Verdict::Failed(String::new());
+        answer(&mut fixture, owner, id, verdicts);
+    }
+    assert_eq!(fixture.table(Table::Objects).len(), 3);
+    for (owner, (id, records)) in take_pages(&mut fixture) {
+        assert!(records.len() == 1 && records[0].record.len() > 3_000);
+        answer(&mut fixture, owner, id, vec![Verdict::Durable]);
+    }
+    assert_eq!(fixture.table(Table::Objects), []);
+}
+
+#[test]
+fn an_owner_confirms_a_hash_only_if_it_has_the_same_record() {
+    let mut fixture = Fixture::new(3);
+    fixture.plant("0", fixture.record("0", "value"));
+    fixture.plant("1", fixture.record("1", "other"));
+    hand_off(&mut fixture, 0..3, |fixture, sent| {
+        sent.hash = Some(record_hash(
+            &fixture.node.shared.cluster,
+            &sent.key,
+            &sent.record,
+        ));
+        sent.record = Bytes::new();
+    });
+    assert_eq!(confirmed(&mut fixture), [true, false, false]);
+}
+
+#[test]
+fn no_receipt_crosses_a_ring_change() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    fixture.adopt(&moving(&fixture.config(), &[2, 3, 4]));
+    hand_off(&mut fixture, 0..3, |_, _| {});
+    fixture.release_disk();
+    assert!(confirmed(&mut fixture).is_empty());
+}
+
+#[test]
+fn a_clean_node_scans_again_only_after_a_ring_change_even_if_it_has_missed_that() {
+    let (mut fixture, config, keys) = holder();
+    fixture.adopt(&config);
+    // Only a scan would find this record.
+    fixture.plant(&keys[0], fixture.record(&keys[0], "value"));
+    let next = |config: &ClusterConfig| config.naming(&[], String::new());
+    fixture.adopt(&next(&fixture.config()));
+    fixture.adopt(&next(&next(&fixture.config())));
+    fixture.restart();
+    fixture.pass(2_000);
+    assert_eq!(fixture.handoffs(), []);
+    let aborted = moving(&fixture.config(), &[1, 2, 3]).aborted(|_| quorate_ring::NodeUuid::ANY);
+    fixture.adopt(&aborted.unwrap());
+    assert_eq!(fixture.handoffs().len(), 3);
+}
+
+#[test]
+fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(5_000);
+    let config = fixture.config();
+    let mut set = |percent| {
+        fixture.ask(
+            MaintenanceRequest::TransferShare {
+                percent: Some(percent),
+            }
+            .within(0),
+        )
+    };
+    let [_, good, bad] = [set(70), set(60), set(0)];
+    assert_eq!(
+        fixture.reply(good),
+        Some(&Response::Maintenance(MaintenanceReply::TransferShare(60)))
+    );
+    assert_eq!(fixture.code(bad), "invalid_argument");
+    assert_eq!(fixture.config(), config);
+    let mut peer = Fixture::new(3);
+    let older = peer.node.view().progress_of_moves();
+    for report in [fixture.node.view().progress_of_moves(), older] {
+        peer.hear(
+            2,
+            Message::Ring {
+                id: RpcId(0),
+                message: RingMessage::Beat(report),
+            },
+        );
+    }
+    peer.restart();
+    assert_eq!(peer.node.shared.governor.transfer_share.percent, 60);
+}
+
+#[test]
+fn a_cleanup_ends_although_the_owners_refuse_most_of_a_full_batch() {
+    let mut fixture = former_owner("value");
     assert_eq!(fixture.table(Table::Objects).len(), 200);
     take_few_of_each_burst(&mut fixture);
     assert_eq!(fixture.table(Table::Objects).len(), 0);

@@ -1,49 +1,55 @@
-//! Congestion control for batches of handoffs: additive increase, multiplicative decrease.
+//! Congestion control for handoffs: a page halves after backpressure, and grows slowly otherwise.
 //!
-//! A handoff succeeds only if all its recipients take the record. Of a batch that overflows their queues,
-//! each takes a different part, so hardly any handoff succeeds. Waiting does not help: the same batch would
+//! A record is handed off only if all its recipients take it. Of a page that overflows their queues, each
+//! may take a different part, so hardly any record succeeds. Waiting does not help: the same page would
 //! overflow them again. It has to shrink.
 
-use crate::effect::notice::HandoffOutcome;
+use crate::{
+    effect::notice::HandoffOutcome, message::handoff::HANDOFF_RECORDS_MAX, model::limits::Limits,
+};
 
-/// Maximum number of handoffs in a batch.
-const BATCH_MAX: usize = 64;
+/// Maximum number of pages on their way.
+const PAGES_MAX: usize = 4;
 
-/// The congestion window: how many handoffs a batch may have.
+/// The congestion window.
 #[derive(Debug)]
 pub(crate) struct Window {
-    size: usize,
-    /// True if a handoff of the current batch has met backpressure, or has timed out.
-    is_congested: bool,
+    records: usize,
 }
 
 impl Window {
     pub(crate) const fn new() -> Self {
         Self {
-            size: BATCH_MAX,
-            is_congested: false,
+            records: HANDOFF_RECORDS_MAX,
         }
     }
 
-    /// Takes account of a handoff of the current batch.
-    pub(crate) const fn record_outcome(&mut self, outcome: &HandoffOutcome) {
-        self.is_congested |= matches!(
-            outcome,
-            HandoffOutcome::Overloaded(..) | HandoffOutcome::TimedOut(_)
-        );
-    }
-
-    /// Begins a batch, and returns its size, which is at least 1.
-    pub(crate) fn next_batch_size(&mut self) -> usize {
-        self.size = if std::mem::take(&mut self.is_congested) {
-            self.size.div_ceil(2)
-        } else {
-            BATCH_MAX.min(self.size + 1)
+    /// Takes account of the outcomes of a page.
+    pub(crate) fn record_page(&mut self, outcomes: &[HandoffOutcome]) {
+        let is_congested = |outcome: &HandoffOutcome| {
+            matches!(
+                outcome,
+                HandoffOutcome::Overloaded(..) | HandoffOutcome::TimedOut(_)
+            )
         };
-        self.size
+        self.records = if outcomes.iter().any(is_congested) {
+            outcomes.len().div_ceil(2)
+        } else {
+            HANDOFF_RECORDS_MAX.min(self.records + self.records / 8 + 1)
+        };
     }
 
-    pub(crate) const fn can_shrink(&self) -> bool {
-        self.size > 1
+    /// How many records the next page may have; at least 1.
+    pub(crate) fn records_max(&self, limits: &Limits) -> usize {
+        self.records.min(limits.slice_keys())
+    }
+
+    /// How many pages may be on their way. Only pages of the full size are pipelined.
+    pub(crate) const fn pages_max(&self) -> usize {
+        if self.records == HANDOFF_RECORDS_MAX {
+            PAGES_MAX
+        } else {
+            1
+        }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     effect::api::HostStatus,
     message::{
         Message, RpcId, Verdict,
-        handoff::Handoff,
+        handoff::{Handoff, HandoffRecord},
         hint::{FetchHints, HeldHints, HintMessage},
         ring::RingMessage,
     },
@@ -205,13 +205,16 @@ fn the_owner_confirms_what_it_has_on_disk() {
     let record_key = fixture.record_key(&key);
     let epoch = fixture.config().epoch;
     let request = Handoff {
-        key: record_key,
-        record: fixture.record(&key, "kept"),
-        gc_epoch: GcEpoch::ZERO,
+        records: vec![HandoffRecord {
+            key: record_key,
+            record: fixture.record(&key, "kept"),
+            hash: None,
+            gc_epoch: GcEpoch::ZERO,
+        }],
     };
     let receipts = |fixture: &mut Fixture| {
         fixture.take(|message| match message {
-            Message::Receipt { reply, .. } => Some((reply.verdict.clone(), reply.clock.clone())),
+            Message::Receipt { reply, .. } => Some(reply.verdicts[0].clone()),
             _ => None,
         })
     };

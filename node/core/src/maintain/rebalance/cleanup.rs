@@ -1,10 +1,10 @@
 //! Removes the records that this node does not own, once the ring is stable again.
 //!
-//! A pass scans all records, and hands off those of other owners in batches. If it finds none, it scans the
-//! indexes too, and deletes the stale entries of such keys, which no query would find here. The node is
-//! *clean* after a pass that has found nothing.
+//! A pass scans the partitions in which a bucket has other owners, and hands off their records in pages. If
+//! it finds none, it scans the indexes too, and deletes the stale entries of such keys, which no query would
+//! find here. The node is *clean* after a pass that has found nothing.
 //!
-//! Not decided here: how one record reaches its owners (`handoff`).
+//! Not decided here: how a page reaches its owners (`handoff`).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,32 +13,40 @@ use std::{
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::Phase;
+use quorate_ring::{Partition, Phase, Token};
+use quorate_wire::JobProgress;
 
 use crate::{
     effect::{
-        notice::HandoffOutcome,
+        notice::{HandoffEnd, HandoffOutcome},
         outbox::{Continuation, Purpose},
     },
-    maintain::{
-        handoff::{HandoffOp, window::Window},
-        transfer::pull::scan_page,
-    },
-    message::handoff::Handoff,
+    maintain::handoff::{HandoffOp, PAGE_BYTES, record_hash, window::Window},
+    message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
     model::key::successor,
     replica::{Location, OpHandle},
-    runtime::{context::Cx, operation::Operations},
+    runtime::{
+        context::Cx,
+        governor::{PageWork, SHARE_ALL},
+        meter::{Meter, millionths_below},
+        operation::Operations,
+    },
     serve::put,
     storage::{
-        RecordKey, Table, Ticket, Unreadable, Write,
+        Bounds, Command, RecordKey, Table, Ticket, Unreadable, Write,
         gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEAN_KEY,
+        scan::token_of,
     },
 };
 
 /// Maximum number of index entries that are deleted at once.
 const ENTRIES_MAX: usize = 64;
+/// The owners mostly have the records. One of this size is first sent as its hash, which costs them a read.
+const HASHED_BYTES_MIN: usize = 512;
+/// Reading this many records costs as much as moving one.
+const READS_PER_MOVE: usize = 4;
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after an owner has refused even a single record.
@@ -51,15 +59,24 @@ pub(crate) struct Cleanup {
     table: Table,
     /// The store key at which the next page begins; `None` after the last page.
     cursor: Option<Bytes>,
-    /// The scan in progress, with this node's GC epochs when it began.
-    scan: Option<(Ticket, GcEpochs)>,
-    /// The records of the last page that wait for a batch.
-    backlog: VecDeque<Handoff>,
-    batch: BTreeMap<OpHandle, Handoff>,
+    scan: Option<CleanupScan>,
+    /// The records that wait for a page.
+    backlog: VecDeque<HandoffRecord>,
+    pages: BTreeMap<OpHandle, Vec<HandoffRecord>>,
     window: Window,
+    /// `None` until the pass has found a record.
+    meter: Option<Meter>,
     /// True if this pass cannot prove the node clean.
     must_repeat: bool,
     paused_until: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct CleanupScan {
+    ticket: Ticket,
+    begun: Instant,
+    /// This node's GC epochs when the scan began.
+    gc_epochs: GcEpochs,
 }
 
 impl Cleanup {
@@ -69,7 +86,8 @@ impl Cleanup {
             cursor: Some(Bytes::from_static(&[0])),
             scan: None,
             backlog: VecDeque::new(),
-            batch: BTreeMap::new(),
+            pages: BTreeMap::new(),
+            meter: None,
             window: Window::new(),
             must_repeat: false,
             paused_until: None,
@@ -80,21 +98,28 @@ impl Cleanup {
         self.paused_until
     }
 
-    /// Starts the next batch, page or pass, if the last one has ended. Returns true if the node is clean.
+    pub(super) fn progress(&self, now: Instant) -> Option<JobProgress> {
+        self.meter.map(|meter| meter.progress(now))
+    }
+
+    /// Starts the next handoff, scan or pass, if there is room. Returns true if the node is clean.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         self.paused_until.take_if(|until| *until <= cx.now.mono);
-        let is_waiting =
-            self.paused_until.is_some() || self.scan.is_some() || !self.batch.is_empty();
+        let is_waiting = self.paused_until.is_some() || self.pages.len() >= self.window.pages_max();
         if is_waiting || cx.cluster.config.phase != Phase::Stable {
             return false;
         }
-        if !self.backlog.is_empty() {
-            let count = self.window.next_batch_size().min(self.backlog.len());
-            for handoff in self.backlog.drain(..count) {
-                self.batch
-                    .insert(HandoffOp::start_for_unowned(cx, &handoff), handoff);
-            }
+        while !self.backlog.is_empty() && self.pages.len() < self.window.pages_max() {
+            self.start_page(cx);
+        }
+        if !self.backlog.is_empty() || self.scan.is_some() {
             return false;
+        }
+        if self.table == Table::Objects {
+            self.cursor = self
+                .cursor
+                .take()
+                .and_then(|cursor| skip_owned_partitions(cx, cursor));
         }
         self.must_repeat = self.must_repeat || may_store_unowned(cx, operations);
         let has_no_records = self.cursor.is_none() && !self.must_repeat;
@@ -106,8 +131,24 @@ impl Cleanup {
             self.cursor = Some(Bytes::new());
         }
         if let Some(start) = self.cursor.take() {
-            let ticket = scan_page(cx, Purpose::Cleanup, self.table, start, Bytes::new());
-            self.scan = Some((ticket, cx.replica.gc_epochs.clone()));
+            let ticket = cx.out.new_ticket();
+            let bounds = Bounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, PAGE_BYTES);
+            cx.out.scan(
+                Purpose::Cleanup,
+                Command::Scan {
+                    ticket,
+                    table: self.table,
+                    bounds,
+                },
+            );
+            self.scan = Some(CleanupScan {
+                ticket,
+                begun: cx.now.mono,
+                gc_epochs: cx.replica.gc_epochs.clone(),
+            });
+            return false;
+        }
+        if !self.pages.is_empty() {
             return false;
         }
         if self.must_repeat {
@@ -115,12 +156,26 @@ impl Cleanup {
             self.paused_until = Some(cx.now.mono + PASS_INTERVAL);
             return false;
         }
-        let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
-        cx.out.persist(
-            vec![Write::meta(META_CLEAN_KEY, epoch)],
-            Continuation::Nothing,
-        );
+        store_clean_mark(cx);
         true
+    }
+
+    fn start_page(&mut self, cx: &mut Cx<'_>) {
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        while page.len() < self.window.records_max(cx.limits)
+            && bytes < PAGE_BYTES
+            && let Some(next) = self.backlog.pop_front()
+        {
+            bytes += next.record.len();
+            page.push(next);
+        }
+        self.pages
+            .insert(HandoffOp::start_for_unowned(cx, &page), page);
+    }
+
+    fn pause_until(&mut self, until: Instant) {
+        self.paused_until = self.paused_until.max(Some(until));
     }
 
     /// Handles a page of the scan.
@@ -131,7 +186,7 @@ impl Cleanup {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let Some((_, gc_epochs)) = self.scan.take_if(|(ours, _)| *ours == ticket) else {
+        let Some(scan) = self.scan.take_if(|scan| scan.ticket == ticket) else {
             return;
         };
         let Ok(page) = page else {
@@ -139,15 +194,30 @@ impl Cleanup {
             return;
         };
         self.cursor = page.last().filter(|_| more).map(|(key, _)| successor(key));
+        let now = cx.now.mono;
+        let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
+        let work = PageWork {
+            records: page.len() / READS_PER_MOVE,
+            bytes: bytes / READS_PER_MOVE,
+            begun: scan.begun,
+            peer_share: SHARE_ALL,
+        };
+        self.pause_until(now + cx.governor.pause_after_page(now, work));
         if self.table == Table::Index {
             return self.delete_index_entries(cx, page);
         }
         for (store_key, record) in page {
             if let Some(key) = RecordKey::parse(&store_key).filter(|key| is_unowned(cx, key)) {
-                let gc_epoch = gc_epochs.of(slot_of(key.token));
-                self.backlog.push_back(Handoff {
+                let reached = millionths_below(key.token);
+                let meter = self.meter.get_or_insert(Meter::new(now, 0, reached));
+                meter.advance(now, record.len() as u64, reached);
+                let gc_epoch = scan.gc_epochs.of(slot_of(key.token));
+                let hash = (record.len() >= HASHED_BYTES_MIN)
+                    .then(|| record_hash(cx.cluster, &key, &record));
+                self.backlog.push_back(HandoffRecord {
                     key,
                     record,
+                    hash,
                     gc_epoch,
                 });
                 self.must_repeat = true;
@@ -171,26 +241,53 @@ impl Cleanup {
         }
     }
 
-    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller batch.
-    /// If there is no smaller one, or the handoff has failed otherwise, the next pass finds the record.
-    pub(super) fn on_handoff_ended(
-        &mut self,
-        now: Instant,
-        handle: OpHandle,
-        outcome: &HandoffOutcome,
-    ) {
-        let Some(handoff) = self.batch.remove(&handle) else {
+    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page,
+    /// and one whose hash an owner did not know is sent whole. The next pass finds all others that stay.
+    pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffEnd) {
+        let Some(page) = self.pages.remove(&handle) else {
             return;
         };
-        self.window.record_outcome(outcome);
-        if let HandoffOutcome::Overloaded(..) = outcome {
-            if self.window.can_shrink() {
-                self.backlog.push_back(handoff);
-            } else {
-                self.paused_until = Some(now + OVERLOAD_BACKOFF);
+        self.window.record_page(&end.outcomes);
+        self.pause_until(end.next_page);
+        let can_shrink = page.len() > 1;
+        for (mut record, outcome) in page.into_iter().zip(&end.outcomes) {
+            let is_overloaded = matches!(outcome, HandoffOutcome::Overloaded(..));
+            let needs_value =
+                matches!(outcome, HandoffOutcome::Failed(..)) && record.hash.take().is_some();
+            if needs_value || (is_overloaded && can_shrink) {
+                self.backlog.push_back(record);
+            } else if is_overloaded {
+                self.pause_until(now + OVERLOAD_BACKOFF);
             }
         }
     }
+}
+
+/// Stores that the node is clean in this epoch, which spares it a pass after a restart.
+pub(super) fn store_clean_mark(cx: &mut Cx<'_>) {
+    let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
+    cx.out.persist(
+        vec![Write::meta(META_CLEAN_KEY, epoch)],
+        Continuation::Nothing,
+    );
+}
+
+/// Moves a cursor past the partitions that this node owns for all buckets. `None` if no other follows.
+fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
+    let ring = &cx.cluster.ring;
+    let placements = cx.cluster.catalogue.placements();
+    let is_foreign = |partition: &Partition| {
+        let mut owners = placements
+            .iter()
+            .map(|placement| ring.partition_owners(*partition, *placement));
+        owners.any(|owners| !owners.contains(&cx.cluster.me))
+    };
+    let partitions = ring.partitions();
+    let current = partitions.of(Token::new(token_of(&cursor)));
+    let next = (current.0..partitions.count())
+        .map(Partition)
+        .find(is_foreign)?;
+    Some(cursor.max(RecordKey::first(*partitions.tokens(next).start()).store_key()))
 }
 
 /// True if the key has other owners. `sync::drops` removes the records of dropped buckets.

@@ -30,7 +30,6 @@ use crate::{
     message::{
         Message, RpcId,
         fetch::Fetch,
-        handoff::Handoff,
         hint::HintMessage,
         range::{EpochFence, RangeKind},
         ring::{Confirm, RingMessage},
@@ -130,12 +129,8 @@ impl RingChange {
             | Message::Hint {
                 id,
                 body: HintMessage::Store { epoch, key, .. },
-            }
-            | Message::Handoff {
-                id,
-                epoch,
-                request: Handoff { key, .. },
             } => (*id, *epoch, EpochFence::Token(key.token)),
+            Message::Handoff { id, epoch, .. } => (*id, *epoch, EpochFence::Ring),
             Message::ReadRange { id, epoch, request } if request.fence != EpochFence::Off => {
                 (*id, *epoch, request.fence)
             }

@@ -4,11 +4,17 @@
 //! Not decided here: how the work is done (`transfer`, `cleanup`).
 
 use bytes::Bytes;
-use quorate_ring::ClusterConfig;
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, Phase};
+use quorate_wire::JobProgress;
 
-use super::{change::RingChange, cleanup::Cleanup, refill::Refill};
+use super::{
+    change::RingChange,
+    cleanup::{Cleanup, store_clean_mark},
+    refill::Refill,
+};
 use crate::{
-    effect::notice::HandoffOutcome,
+    effect::notice::HandoffEnd,
     maintain::{lifecycle::directory::Directory, transfer::plan::Reason},
     replica::OpHandle,
     runtime::{context::Cx, operation::Operations},
@@ -16,14 +22,13 @@ use crate::{
 };
 
 impl RingChange {
-    /// Plans the transfers and the cleanup under the configuration that has just replaced `before`.
+    /// Plans the transfers under the configuration that has just replaced `before`.
     pub(crate) fn plan_moves(
         &mut self,
         cx: &Cx<'_>,
         operations: &mut Operations,
         before: &ClusterConfig,
     ) {
-        let config = &cx.cluster.config;
         let me = cx.cluster.me;
         self.transfers.reset_for_new_epoch(operations);
         self.transfers.plan_ring_change(cx, operations);
@@ -31,11 +36,38 @@ impl RingChange {
             // Only transfers after the suspension count: until then, writes could rely on the lost copies.
             self.cancel_rebuild(operations);
         }
+    }
+
+    /// Decides whether the configuration that has just replaced `before` needs a new cleanup.
+    pub(crate) fn plan_cleanup(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+        let config = &cx.cluster.config;
+        let me = cx.cluster.me;
         let stays_outside = before.member(me).is_none() && config.member(me).is_none();
-        let is_clean = config.old.is_none() || (stays_outside && self.is_clean());
         // A data directory that has to be rebuilt may hold records of other owners.
-        self.cleanup = (!is_clean || cx.must_rebuild()).then(Cleanup::new);
-        self.reported_clean = self.is_clean();
+        if cx.must_rebuild() {
+            self.cleanup = Some(Cleanup::new());
+        } else if config.old.is_none() {
+            self.cleanup = None;
+        } else if !(keeps_owners(before, config) || (stays_outside && self.is_clean())) {
+            self.cleanup = Some(Cleanup::new());
+        }
+        // The members forget all reports at a new epoch. After a ring change, they need this one soon.
+        self.reported_clean = self.is_clean() && config.old.is_none();
+        if self.is_clean() && config.old.is_some() {
+            store_clean_mark(cx);
+        }
+    }
+
+    /// Returns the progress of the transfers for `reason`, while any are left.
+    pub(crate) fn transfer_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
+        self.transfers
+            .job_progress(reason, now)
+            .filter(|_| !self.transfers.is_complete(reason))
+    }
+
+    /// Returns the progress of the cleanup, if it has found records.
+    pub(crate) fn cleanup_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.cleanup.as_ref()?.progress(now)
     }
 
     /// Begins all transfers and the cleanup again, because this node's records are no longer trusted.
@@ -108,11 +140,19 @@ impl RingChange {
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         handle: OpHandle,
-        outcome: &HandoffOutcome,
+        end: &HandoffEnd,
     ) {
         if let Some(cleanup) = &mut self.cleanup {
-            cleanup.on_handoff_ended(cx.now.mono, handle, outcome);
+            cleanup.on_handoff_ended(cx.now.mono, handle, end);
         }
         self.drive_cleanup(cx, operations);
     }
+}
+
+/// True if no ring change lies between two configurations, not even one that has led back to the same ring.
+fn keeps_owners(before: &ClusterConfig, config: &ClusterConfig) -> bool {
+    let has_missed_none =
+        before.epoch.get() + 1 == config.epoch.get() || config.base < before.epoch;
+    let is_stable = before.phase == Phase::Stable && config.phase == Phase::Stable;
+    is_stable && has_missed_none && before.ring == config.ring
 }

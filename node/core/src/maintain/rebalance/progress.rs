@@ -25,7 +25,8 @@ use crate::{
         ring::{Progress, RingMessage},
     },
     replica::Replica,
-    runtime::{context::Cx, operation::Operations},
+    runtime::{context::Cx, governor::Governor, operation::Operations},
+    serve::admin::maintenance::share,
 };
 
 /// How often members report their progress to each other during a change.
@@ -87,6 +88,7 @@ impl RingChange {
         cluster: &Cluster,
         replica: &Replica,
         out: &Outbox,
+        governor: &Governor,
     ) -> Progress {
         let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
@@ -107,6 +109,10 @@ impl RingChange {
             disk_free: cluster.host_status.disk_free,
             clean: self.is_clean() && !waits,
             draining: cluster.is_draining(),
+            job: self
+                .transfer_progress(Reason::RingChange, cluster.now.mono)
+                .or_else(|| self.cleanup_progress(cluster.now.mono)),
+            share: governor.transfer_share,
         }
     }
 
@@ -115,13 +121,13 @@ impl RingChange {
         let mut all = self.reports.clone();
         all.insert(
             cx.cluster.me,
-            self.own_progress(cx.cluster, cx.replica, cx.out),
+            self.own_progress(cx.cluster, cx.replica, cx.out, cx.governor),
         );
         all
     }
 
     fn send_due_reports(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out, cx.governor);
         if self.reported_clean != progress.clean {
             self.reported_clean = progress.clean;
             self.broadcast_until = cx.now.mono + BROADCAST_TIME;
@@ -153,13 +159,13 @@ impl RingChange {
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(crate) fn send_progress(&mut self, cx: &mut Cx<'_>, node: NodeId) {
-        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out, cx.governor);
         cx.send_ring_message(node, RpcId(0), RingMessage::Beat(progress));
     }
 
     /// Reports this node's progress to all others at once.
     pub(crate) fn broadcast_progress(&mut self, cx: &mut Cx<'_>) {
-        let progress = self.own_progress(cx.cluster, cx.replica, cx.out);
+        let progress = self.own_progress(cx.cluster, cx.replica, cx.out, cx.governor);
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
@@ -176,6 +182,9 @@ impl RingChange {
         from: NodeId,
         progress: Progress,
     ) {
+        if progress.share > cx.governor.transfer_share {
+            share::adopt(cx, progress.share, Continuation::Nothing);
+        }
         let ours = cx.cluster.config.epoch.get();
         if progress.epoch < ours {
             return cx.send_config(from);

@@ -399,6 +399,7 @@ impl RingChange {
                 total: report.total,
                 bytes: report.bytes,
                 clean: report.clean,
+                progress: report.job,
             }
         });
         RingStatus {

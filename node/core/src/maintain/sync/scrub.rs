@@ -308,6 +308,7 @@ impl Scrub {
         let last = self.last.as_ref();
         let shown = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
         ScrubProgress {
+            job: self.job_progress(now.mono),
             wished: self.wished,
             fulfilled: self.fulfilled,
             passes: self.passes,

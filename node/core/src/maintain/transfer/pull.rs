@@ -212,24 +212,3 @@ impl Operation for PullOp {
         }
     }
 }
-
-/// Starts a store scan for one page of a table between two store keys.
-pub(crate) fn scan_page(
-    cx: &mut Cx<'_>,
-    purpose: crate::effect::outbox::Purpose,
-    table: crate::storage::Table,
-    start: Bytes,
-    end: Bytes,
-) -> crate::storage::Ticket {
-    let ticket = cx.out.new_ticket();
-    let bounds = crate::storage::Bounds::new(start, end, 256, 256 << 10);
-    cx.out.scan(
-        purpose,
-        crate::storage::Command::Scan {
-            ticket,
-            table,
-            bounds,
-        },
-    );
-    ticket
-}

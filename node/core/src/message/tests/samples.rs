@@ -544,16 +544,22 @@ fn gc() -> Vec<Message> {
 
 fn handoff() -> Vec<Message> {
     let request = Handoff {
-        key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
-        record: RECORD,
-        gc_epoch: GcEpoch::new(9),
+        records: vec![HandoffRecord {
+            key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
+            record: RECORD,
+            hash: None,
+            gc_epoch: GcEpoch::new(9),
+        }],
     };
     let uuid = NodeUuid::new(0xabcd);
     let actor = Actor { uuid, epoch: 3 };
     let mut clock = Clock::new();
     clock.insert(Dot { actor, n: 5 });
     let verdict = Verdict::Durable;
-    let reply = Receipt { verdict, clock };
+    let reply = Receipt {
+        verdicts: vec![(verdict, clock)],
+        share: 250,
+    };
     let epoch = RingEpoch::new(1);
     let id = ID;
     vec![
@@ -609,12 +615,15 @@ fn maintenance() -> Vec<Message> {
         bytes: 5,
         damaged: 6,
         ended_ms_ago: Some(7),
+        job: None,
     };
     let bodies = [
         MaintenanceMessage::Scrub(AskScrub { begin: true }),
         MaintenanceMessage::Scrubbing(progress),
         MaintenanceMessage::Drain(Drain { on: true }),
         MaintenanceMessage::Drained { on: false },
+        MaintenanceMessage::SetShare(<_>::default()),
+        MaintenanceMessage::ShareIs(<_>::default()),
         MaintenanceMessage::Discard(Discard {
             keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
         }),
@@ -660,6 +669,8 @@ fn ring() -> Vec<Message> {
         disk_free: 8,
         clean: true,
         draining: false,
+        job: Some(<_>::default()),
+        share: <_>::default(),
     };
     let messages = [
         RingMessage::Prepare {

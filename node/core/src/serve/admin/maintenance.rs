@@ -5,6 +5,7 @@
 mod hints;
 mod pairs;
 mod salvage;
+pub(crate) mod share;
 mod verify;
 
 use quorate_gossip::Instant;
@@ -86,6 +87,7 @@ pub(crate) fn begin(
                 Some(MaintenanceReply::Discard(*count))
             });
         }
+        MaintenanceRequest::TransferShare { percent } => share::begin(cx, origin, percent, soon)?,
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
             ask_one(cx, origin, node, &Drain { on }, soon, |_, ()| {
@@ -150,6 +152,7 @@ fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
             bytes: progress.bytes,
             damaged: progress.damaged,
             ended_ms_ago: progress.ended_ms_ago,
+            progress: progress.job,
         }
     };
     let mut rows: Vec<_> = answers.asked().map(row).collect();

@@ -12,6 +12,11 @@ const DOCUMENT_BYTES: usize = 10_000;
 
 /// Creates and builds an index on each of these fields.
 fn create_indexes(fixture: &mut Fixture, fields: &str) {
+    define_indexes(fixture, fields);
+    fixture.pass(3_000);
+}
+
+fn define_indexes(fixture: &mut Fixture, fields: &str) {
     // A build waits for disk space. So one scan builds them all.
     fixture.node.shared.cluster.host_status.disk_low = true;
     for field in fields.chars() {
@@ -26,7 +31,6 @@ fn create_indexes(fixture: &mut Fixture, fields: &str) {
         assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
     }
     fixture.node.shared.cluster.host_status.disk_low = false;
-    fixture.pass(3_000);
 }
 
 /// Writes a document in which the fields `a` to `h` have this term.
@@ -116,4 +120,45 @@ fn a_query_checks_a_value_in_one_pass() {
     PARSED_BYTES.set(0);
     assert_eq!(index::terms(&index, document.as_bytes()), [b"x"]);
     assert_eq!(PARSED_BYTES.take() / DOCUMENT_BYTES, 1);
+}
+
+/// Returns a node with 100 documents whose build of an index on `a` has stopped halfway.
+fn half_built() -> Fixture {
+    let mut fixture = Fixture::new(1);
+    let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x","b":"y""#);
+    for key in (0..100).map(|key| key.to_string()) {
+        fixture.plant(&key, fixture.record(&key, &document));
+    }
+    fixture.restart();
+    fixture.pass(5_000);
+    define_indexes(&mut fixture, "a");
+    for _ in 0..100 {
+        fixture.hold_disk();
+        fixture.pass(100);
+        fixture.node.shared.cluster.host_status.disk_low = fixture.table(Table::Index).len() > 40;
+        fixture.release_disk();
+    }
+    assert!((41..90).contains(&fixture.table(Table::Index).len()));
+    fixture
+}
+
+#[test]
+fn a_build_goes_on_after_a_restart() {
+    let mut fixture = half_built();
+    let (_, done) = parses_and_entries(&fixture);
+    let progress = fixture.node.view().status().building[0].progress;
+    assert!(progress.bytes > (done * DOCUMENT_BYTES) as u64 && progress.seconds_left.is_some());
+    fixture.restart();
+    fixture.pass(5_000);
+    assert_eq!(parses_and_entries(&fixture), (100 - done, 100));
+    assert_eq!(fixture.node.view().status().building, []);
+}
+
+#[test]
+fn a_later_index_does_not_use_the_cursor_of_an_earlier_one() {
+    let mut fixture = half_built();
+    define_indexes(&mut fixture, "b");
+    fixture.restart();
+    fixture.pass(5_000);
+    assert_eq!(fixture.table(Table::Index).len(), 200);
 }

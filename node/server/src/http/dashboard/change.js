@@ -1,6 +1,6 @@
 // Staged changes of the ring, and the progress of a running one.
 
-import { $, bar, bytes, command, el, plural, say, show, table } from "./element.js";
+import { $, bar, bytes, command, el, plural, progress, say, show, table } from "./element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 
@@ -38,7 +38,7 @@ function underWay(view, { note, state, epoch, transfers }) {
     state === "moving"
       ? "new owners receive data; reads use the old owners, writes need both"
       : "reads use the new owners, writes need both";
-  const heads = ["node", "state", "", "received", "bytes"];
+  const heads = ["node", "state", "", "received", "progress"];
   return [
     el("p", {}, el("b", {}, note), ` · ring ${epoch}, ${state}: ${step}.`),
     all && !unknown
@@ -68,7 +68,7 @@ function transfer(view, row) {
     el("td", { class: row.up ? "" : "bad" }, row.up ? state : `down, ${state}`),
     el("td", { class: "bar" }, row.total ? bar(row.done / row.total) : null),
     el("td", {}, row.total ? `${row.done} of ${row.total}` : "–"),
-    el("td", {}, row.adopted ? bytes(row.bytes) : "–"),
+    el("td", {}, row.progress ? progress(row.progress) : row.adopted ? bytes(row.bytes) : "–"),
   );
 }
 

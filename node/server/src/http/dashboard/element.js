@@ -147,3 +147,10 @@ export const pill = (word) =>
     el("span", { "aria-hidden": "true" }, SIGNS[word] ?? "○"),
     ` ${word}`,
   );
+
+/** The progress of a long job: part and bytes done, rate, and time left. */
+export function progress(job) {
+  const done = `${Math.floor(job.millionths / 10000)} %, ${bytes(job.bytes)}`;
+  if (job.seconds_left === null) return done;
+  return `${done}, ${bytes(job.bytes_per_second)}/s, about ${age(job.seconds_left)} left`;
+}

@@ -1,6 +1,6 @@
 // The cards of the nodes, and notices about their problems.
 
-import { $, age, bytes, command, count, el, pill, plural, say, show } from "./element.js";
+import { $, age, bytes, command, count, el, pill, plural, progress, say, show } from "./element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 
@@ -108,7 +108,8 @@ function update(item, node) {
     [node.hints_owed, `waits for ${plural(node.hints_owed, "hint")}`, "warn"],
     [node.behind_keys, `${plural(node.behind_keys, "key")} behind`, "warn"],
     [node.rebuilding, "rebuilding: its copies do not count", "bad"],
-    ...node.building.map(({ index, percent }) => [true, `builds ${index}: ${percent} %`, "warn"]),
+    ...node.jobs.map((job) => [true, `${job.kind}: ${progress(job.progress)}`, "info"]),
+    ...node.building.map((job) => [true, `builds ${job.index}: ${progress(job.progress)}`, "warn"]),
     [node.corrupt, `${plural(node.corrupt, "damaged record")} found`, "bad"],
     [node.quarantined, `${plural(node.quarantined, "record")} in quarantine`, "warn"],
   ].filter(([is]) => is);
