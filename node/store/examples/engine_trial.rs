@@ -35,10 +35,10 @@ type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const MIB: u64 = 1 << 20;
 /// A tiny SSTable holds about this many values of 2 KiB.
-const TINY_RECORDS: u64 = 5;
+const TINY_RECORDS: u64 = 4;
 const TINY_BYTES: u64 = 8 << 10;
 /// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_MAX`.
-const DEEP_COMPACTIONS: usize = 5;
+const DEEP_COMPACTIONS: usize = 3;
 const TRIAL_MAX: Duration = Duration::from_mins(1);
 
 fn main() -> Outcome {
@@ -75,6 +75,8 @@ fn tables(count: u64) -> Outcome {
     let mut last_level = reader.tables_by_level().pop();
     let mut deep = 0;
     let batches = std::iter::from_fn(|| {
+        // Real compactions are seconds apart. Tiny ones in a row would add up to one long wait.
+        thread::sleep(Duration::from_millis(8));
         let now = reader.tables_by_level().pop();
         deep += usize::from(std::mem::replace(&mut last_level, now) != now);
         let goes_on = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;

@@ -3,6 +3,9 @@
 //! A merge reads one bucket after the other, each only as far as the page reaches by then. It begins with the
 //! bucket that had most records in the last page. A heap of iterators would instead look for the next record
 //! of every bucket, for each page, and in an emptied bucket that passes millions of deletion markers.
+//!
+//! Tokens are spread evenly, so the last page also tells where the next one will end. The merge reads up to
+//! there first. Otherwise the first buckets would read many records that later ones push out of the page.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,10 @@ use bytes::Bytes;
 use fjall::Slice;
 use quorate_core::{
     model::key::successor,
-    storage::{Bounds, BucketId, Table, Write, scan::bucket_of},
+    storage::{
+        Bounds, BucketId, RecordKey, Table, Write,
+        scan::{bucket_of, token_of},
+    },
 };
 
 use super::layout::store_key;
@@ -24,7 +30,30 @@ pub(super) struct Buckets {
     commits: u64,
     /// True once the buckets from before the start are in the list.
     is_complete: bool,
-    pub(super) densest: Option<BucketId>,
+    pub(super) density: Option<Density>,
+}
+
+/// What the last full page was like. It changes only the cost of a merge, never its result.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Density {
+    densest: BucketId,
+    tokens_per_record: u64,
+    tokens_per_byte: u64,
+}
+
+impl Density {
+    /// Returns a store key within the bounds, a little beyond the likely end of the page.
+    pub(super) fn likely_end(self, bounds: &Bounds) -> Option<Bytes> {
+        let by_records = self
+            .tokens_per_record
+            .saturating_mul(bounds.items_max as u64);
+        let tokens = by_records.min(self.tokens_per_byte.saturating_mul(bounds.bytes_max as u64));
+        let token = token_of(&bounds.start)
+            .checked_add(tokens)?
+            .checked_add(tokens / 4 + 1)?;
+        let end = RecordKey::first(token).store_key();
+        (!bounds.reverse && (bounds.end.is_empty() || end < bounds.end)).then_some(end)
+    }
 }
 
 impl Buckets {
@@ -66,7 +95,10 @@ impl Buckets {
     /// Returns all buckets, the densest first. `None` until the list is complete.
     pub(super) fn list(&self) -> Option<Vec<BucketId>> {
         let mut buckets: Vec<_> = self.last_put.keys().copied().collect();
-        buckets.sort_by_key(|bucket| Some(*bucket) != self.densest);
+        buckets.sort_by_key(|bucket| {
+            self.density
+                .is_none_or(|density| density.densest != *bucket)
+        });
         self.is_complete.then_some(buckets)
     }
 }
@@ -75,8 +107,10 @@ impl Buckets {
 pub(super) struct Merge {
     /// The part of the range in which another bucket may have records for the page.
     pub(super) bounds: Bounds,
-    /// fjall's keys and values, in the order of the scan.
+    /// fjall's keys and values, in the order of the scan after a trim.
     pub(super) entries: Vec<(Slice, Slice)>,
+    /// The bytes of the store keys and values in `entries`.
+    bytes: usize,
     /// True if the range has more records, or damage.
     pub(super) more: bool,
 }
@@ -86,18 +120,28 @@ impl Merge {
         Self {
             bounds,
             entries: Vec::new(),
+            bytes: 0,
             more: false,
         }
     }
 
     /// Adds the first records that a bucket has within `bounds`. `more` is true if it may have others.
     pub(super) fn add(&mut self, entries: Vec<(Slice, Slice)>, more: bool) {
-        let Some((last, _)) = entries.last().cloned() else {
-            return;
-        };
+        let cut_off = entries.last().filter(|_| more).map(|(key, _)| key.clone());
+        self.bytes += entries.iter().map(entry_bytes).sum::<usize>();
         self.entries.extend(entries);
+        if more
+            || self.entries.len() / 2 > self.bounds.items_max
+            || self.bytes / 2 > self.bounds.bytes_max
+        {
+            self.trim(cut_off.as_ref());
+        }
+    }
+
+    /// Sorts the records, and drops those beyond one page or after the key `cut_off`.
+    pub(super) fn trim(&mut self, cut_off: Option<&Slice>) {
         let reverse = self.bounds.reverse;
-        // A stable sort merges two sorted runs in linear time.
+        // A stable sort makes use of the sorted runs.
         self.entries.sort_by(|(left, _), (right, _)| {
             let order = store_key(left).cmp(store_key(right));
             if reverse { order.reverse() } else { order }
@@ -111,11 +155,12 @@ impl Merge {
                 bytes += store_key(key).len() + value.len();
                 let is_full = at + 1 >= self.bounds.items_max || bytes >= self.bounds.bytes_max;
                 // Nothing is known of this bucket after its last record, so the page must not go beyond it.
-                let is_cut_off = more && *key == last;
+                let is_cut_off = cut_off == Some(key);
                 is_cut_off || (is_full && at + 1 < self.entries.len())
             });
         let Some(end) = end else { return };
         self.entries.truncate(end + 1);
+        self.bytes = bytes;
         self.more = true;
         let key = store_key(&self.entries[end].0);
         if reverse {
@@ -125,15 +170,26 @@ impl Merge {
         }
     }
 
-    /// Returns the bucket with most records in the page, if the page is full.
-    pub(super) fn densest(&self) -> Option<BucketId> {
+    /// Returns the density of the page, if it is full.
+    pub(super) fn density(&self) -> Option<Density> {
         let mut counts = BTreeMap::<BucketId, usize>::new();
         for (key, _) in self.entries.iter().filter(|_| self.more) {
             *counts.entry(bucket_of(store_key(key))).or_default() += 1;
         }
-        let most = counts.into_iter().max_by_key(|(_, count)| *count);
-        most.map(|(bucket, _)| bucket)
+        let (densest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let token = |(key, _): &(Slice, Slice)| token_of(store_key(key));
+        let tokens = token(self.entries.first()?).abs_diff(token(self.entries.last()?));
+        Some(Density {
+            densest,
+            tokens_per_record: tokens / self.entries.len() as u64,
+            tokens_per_byte: tokens.checked_div(self.bytes as u64)?,
+        })
     }
+}
+
+/// Returns the size of an entry's store key and value.
+pub(super) fn entry_bytes((key, value): &(Slice, Slice)) -> usize {
+    store_key(key).len() + value.len()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use fjall::{
-    CompressionType, Database, Keyspace, KeyspaceCreateOptions,
+    AbstractTree as _, CompressionType, Database, Keyspace, KeyspaceCreateOptions,
     compaction::Leveled,
     config::{CompressionPolicy, PartitioningPolicy},
 };
@@ -29,6 +29,10 @@ pub(super) const WORKERS: usize = 4;
 /// How many memtables are flushed to disk before they are compacted together. With fjall's default of
 /// four, our small memtables would cause twice as many rewrites of the first level.
 const MEMTABLES_PER_COMPACTION: u8 = 8;
+/// How much larger each level is than the one before: 8, 64, 320 and 12,800 SSTables. The time to choose a
+/// compaction is cubic in the SSTables of its upper level, and reads may wait for it. So all levels but the
+/// last stay small. fjall merges no SSTable with more than 50 others.
+const LEVEL_RATIOS: [f32; 4] = [8.0, 5.0, 40.0, 10.0];
 
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +93,7 @@ pub(super) fn open(
         let keyspace = db.keyspace("quorate", || {
             let compaction = Leveled::default()
                 .with_l0_threshold(MEMTABLES_PER_COMPACTION)
+                .with_level_ratio_policy(LEVEL_RATIOS.to_vec())
                 .with_table_target_size(options.table_bytes);
             // fjall would keep this size for ever, so the writer replaces full memtables itself.
             KeyspaceCreateOptions::default()
@@ -106,6 +111,14 @@ pub(super) fn open(
         Ok((db, keyspace))
     };
     catch_unwind(AssertUnwindSafe(open)).ok()
+}
+
+/// Runs the compaction that fjall would choose next, if there is one. fjall itself tries only four after each
+/// flush, however many are due.
+pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Result<()> {
+    let strategy = keyspace.config.compaction_strategy.clone();
+    let oldest_reader = db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+    keyspace.tree.compact(strategy, oldest_reader)
 }
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.

@@ -19,7 +19,10 @@ use std::{
 use quorate_core::effect::api::Compaction;
 
 use super::{
-    database::MIB, maintenance_queue::MaintenanceQueue, repair::repair, space::Space,
+    database::{self, MIB},
+    maintenance_queue::MaintenanceQueue,
+    repair::repair,
+    space::Space,
     writer::SharedWriter,
 };
 
@@ -112,8 +115,26 @@ impl Maintenance {
                 && let Err(error) = self.check_dead_space()
             {
                 self.failed(error.as_ref());
+            } else if let Err(error) = self.catch_up() {
+                self.failed(error.as_ref());
             }
         }
+    }
+
+    /// Runs a compaction that fjall has left undone, unless the disk is nearly full or has just failed.
+    fn catch_up(&self) -> Result<(), Box<dyn Error>> {
+        let free = self.space().free_bytes().unwrap_or(0);
+        let writer = self.writer.lock();
+        let is_safe = free >= writer.options.disk_low_bytes && Instant::now() >= self.search_at;
+        let open = writer
+            .open
+            .clone()
+            .filter(|_| is_safe && writer.dead.is_none());
+        drop(writer);
+        if let Some((db, keyspace)) = open {
+            database::compact_once(&db, &keyspace)?;
+        }
+        Ok(())
     }
 
     /// Finds and repairs a damaged SSTable, if a read or a compaction has failed.

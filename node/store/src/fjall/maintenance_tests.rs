@@ -403,3 +403,48 @@ fn commits_go_on_if_the_engine_starts_no_compaction() {
     }
     assert!(get(&engine, 0) == Ok(Some(value(0, 39))));
 }
+
+#[test]
+fn pages_by_token_are_the_same_as_from_one_sorted_map() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    let mut model = crate::MemoryEngine::new();
+    let mut random = Pcg64Mcg::new(1);
+    // Buckets and token ranges are uneven, so that the guesses of the merge are often wrong.
+    let write = |number: u64| {
+        put_in(
+            random.next_u64() % (1 + number % 9),
+            random.next_u64() >> (number % 5),
+        )
+    };
+    let writes: Vec<_> = (0..300).map(write).collect();
+    engine.commit(&writes, Persist::Later).unwrap();
+    model.commit(&writes, Persist::Later).unwrap();
+    for (items_max, bytes_max) in [
+        (1, usize::MAX),
+        (3, usize::MAX),
+        (40, usize::MAX),
+        (99, 55_000),
+    ] {
+        for reverse in [false, true] {
+            let mut bounds = Bounds {
+                items_max,
+                bytes_max,
+                reverse,
+                ..Bounds::everything()
+            };
+            loop {
+                let page = engine.scan(Table::Objects, &bounds).unwrap();
+                assert!(
+                    page == model.scan(Table::Objects, &bounds).unwrap(),
+                    "{bounds:?}"
+                );
+                match page.items.last() {
+                    Some((last, _)) if reverse => bounds.end = last.clone(),
+                    Some((last, _)) => bounds.start = quorate_core::model::key::successor(last),
+                    None => break,
+                }
+            }
+        }
+    }
+}

@@ -16,7 +16,7 @@ use quorate_core::{
 };
 
 use super::{
-    buckets::{Buckets, Merge},
+    buckets::{Buckets, Merge, entry_bytes},
     database::is_damage,
     layout::{engine_key, engine_range, key_in_bucket, store_key},
     maintenance_queue::MaintenanceQueue,
@@ -154,18 +154,7 @@ impl FjallReader {
     fn scan_buckets(&self, bounds: &Bounds) -> Result<Page, Unreadable> {
         let table = Table::Objects;
         loop {
-            let mut merge = Merge::new(bounds.clone());
-            for bucket in self.list_buckets()? {
-                merge.bounds.only = Some(bucket);
-                let (entries, more) = self.read_range(table, &merge.bounds, |_, entries| {
-                    let size = |(key, value): &Entry| store_key(key).len() + value.len();
-                    engine::fill_page(bounds, entries, |entry| Ok(Some(entry)), size)
-                })?;
-                merge.add(entries, more);
-            }
-            if let Some(densest) = merge.densest() {
-                self.buckets().densest = Some(densest);
-            }
+            let merge = self.merge_buckets(bounds)?;
             let mut page = self.read_at(&engine_key(Table::Pieces, &bounds.start), |keyspace| {
                 engine::load_page(bounds, merge.entries.iter().map(Ok), |entry| {
                     load(keyspace, table, entry)
@@ -177,6 +166,45 @@ impl FjallReader {
                 return Ok(page);
             }
         }
+    }
+
+    /// Returns the first records of the range, without their pieces.
+    fn merge_buckets(&self, bounds: &Bounds) -> Result<Merge, Unreadable> {
+        let buckets = self.list_buckets()?;
+        let density = self.buckets().density;
+        let likely_end = density.and_then(|density| density.likely_end(bounds));
+        let mut merge = Merge::new(bounds.clone());
+        for end in likely_end.into_iter().chain([bounds.end.clone()]) {
+            let complete = merge.entries.len();
+            merge.bounds.end = end.clone();
+            for bucket in &buckets {
+                // A trim may have ended the page before this part of the range.
+                if merge.bounds.is_empty() {
+                    break;
+                }
+                merge.bounds.only = Some(*bucket);
+                let read = self.read_range(Table::Objects, &merge.bounds, |_, entries| {
+                    engine::fill_page(bounds, entries, |entry| Ok(Some(entry)), entry_bytes)
+                });
+                match read {
+                    Ok((entries, more)) => merge.add(entries, more),
+                    Err(error) => {
+                        // Only the records before this part of the range are complete.
+                        merge.entries.truncate(complete);
+                        merge.more = true;
+                        return if complete == 0 { Err(error) } else { Ok(merge) };
+                    }
+                }
+            }
+            merge.trim(None);
+            if merge.more {
+                let density = merge.density();
+                self.buckets().density = density;
+                break;
+            }
+            merge.bounds.start = end;
+        }
+        Ok(merge)
     }
 
     /// Returns the buckets that may have records. The first call finds them, with one seek for each.

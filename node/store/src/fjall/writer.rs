@@ -136,13 +136,7 @@ impl Writer {
             if self.is_poisoned() {
                 return Err(Halt::Poisoned);
             }
-            let strategy = keyspace.config.compaction_strategy.clone();
-            let oldest_reader = db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-            match keyspace
-                .tree
-                .compact(strategy, oldest_reader)
-                .map_err(fjall::Error::Storage)
-            {
+            match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL),
                 Err(error) if is_damage(&error) => {
                     self.reader

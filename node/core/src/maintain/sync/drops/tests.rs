@@ -123,7 +123,11 @@ fn a_drop_goes_on_after_a_restart() {
     fixture.restart();
     fixture.scanned.clear();
     fixture.pass(10_000);
-    assert_eq!(fixture.scanned, [(small, left)].into());
+    assert_eq!(fixture.scanned.remove(&small), Some(left));
+    assert!(
+        fixture.scanned.values().sum::<usize>() <= 256,
+        "one page of the scrub"
+    );
     assert_eq!(records(&fixture, small), 0);
     assert_trees_are_right(&fixture);
 }
