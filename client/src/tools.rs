@@ -55,6 +55,24 @@ pub async fn page(keys: &Keys) -> Result<KeysReply> {
     keys.reply().await
 }
 
+/// Makes a listing end with the keys of this token.
+pub const fn through_token(mut keys: Keys, last_token: u64) -> Keys {
+    keys.request.last_token = Some(last_token);
+    keys
+}
+
+/// Makes the [pages](page) of a listing carry the values on which the replicas agree.
+pub const fn with_values(mut keys: Keys) -> Keys {
+    keys.request.values = true;
+    keys
+}
+
+/// Marks a listing as [`background`] work.
+pub const fn background_listing(mut keys: Keys) -> Keys {
+    keys.request.background = true;
+    keys
+}
+
 /// Waits for a change of a key.
 pub async fn wait(get: WaitingGet) -> Result<Option<GetReply>> {
     get.reply().await

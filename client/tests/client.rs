@@ -306,10 +306,12 @@ async fn keys_are_listed_page_by_page() {
                 sort: <_>::default(),
                 key: Bytes::copy_from_slice(&[b'p', n]),
                 digest: None,
+                ..KeyItem::default()
             };
             Reaction::Answer(Response::Keys(KeysReply {
                 items: (from..until).map(key).collect(),
                 cursor: (until < 10).then(|| Bytes::copy_from_slice(&[until])),
+                ..KeysReply::default()
             }))
         }),
     );

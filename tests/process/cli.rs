@@ -11,6 +11,7 @@ mod hardship;
 mod import;
 mod init;
 mod joining;
+mod loads;
 mod lock;
 mod maintenance;
 mod manual;

@@ -24,7 +24,7 @@ pub(super) const PAGE_MAX: u32 = 1_000;
 #[must_use = "nothing is listed until `stream` or `page` is called"]
 pub struct Keys {
     target: Target,
-    request: KeysRequest,
+    pub(crate) request: KeysRequest,
     limit: u64,
 }
 

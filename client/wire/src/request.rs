@@ -226,6 +226,15 @@ pub struct KeysRequest {
     /// Replicas of each key that must answer, 1 to n; the bucket's r if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
+    /// The listing ends with the keys of this token, so that several ranges can be listed at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_token: Option<u64>,
+    /// True to get the values of the keys on which the replicas agree.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub values: bool,
+    /// As [`GetRequest::background`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub background: bool,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }

@@ -12,7 +12,7 @@ use super::{
     maintenance::MaintenanceReply,
     name::Name,
     progress::{JobProgress, NodeJob},
-    query::QueryReply,
+    query::{FoundItem, QueryReply},
     ring::{RingPlan, RingStatus},
     version::Version,
     words::words,
@@ -130,6 +130,10 @@ pub struct KeyItem {
     /// (version ids). Absent if too many copies are damaged; then the key may not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
+    /// In a listing with values: what a get would answer, without key and sort key. If it is absent there,
+    /// the digest is zero or absent too, and only a get can tell whether the key has values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub found: Option<FoundItem>,
 }
 
 /// One page of keys.
@@ -140,6 +144,9 @@ pub struct KeysReply {
     /// The cursor of the next page; absent at the end.
     #[serde(default)]
     pub cursor: Option<Bytes>,
+    /// As [`GetReply::share`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<u32>,
 }
 
 words! {
@@ -385,6 +392,12 @@ pub struct SiteLag {
 }
 
 impl KeyItem {
+    /// Returns about how many bytes the item adds to a page.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.sort.len() + self.found.as_ref().map_or(0, FoundItem::bytes)
+    }
+
     /// Returns the key with the sort key.
     #[must_use]
     pub fn name(&self) -> Name {

@@ -194,6 +194,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
                 limit: 10,
                 r: None,
                 timeout_ms: 500,
+                ..KeysRequest::default()
             }),
             "33000000040000010100000000000000\
              85a66275636b6574a162a6707265666978c40170a6637572736f72c40163a56c696d6974\
@@ -356,8 +357,10 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                     sort: Bytes::new(),
                     key: bytes("k"),
                     digest: None,
+                    ..KeyItem::default()
                 }],
                 cursor: Some(bytes("c")),
+                ..KeysReply::default()
             }),
             "1a000000670000010100000000000000\
              82a56974656d739181a36b6579c4016ba6637572736f72c40163",

@@ -380,7 +380,12 @@ impl Host {
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
         let expected = self.buffers.sizes.estimate(&request);
-        if let Request::Get(_) | Request::Query(_) | Request::Wait(_) | Request::Feed(_) = request {
+        if let Request::Get(_)
+        | Request::Query(_)
+        | Request::Keys(_)
+        | Request::Wait(_)
+        | Request::Feed(_) = request
+        {
             let ask = || self.submit_request(request, from);
             return self
                 .buffers

@@ -1,6 +1,8 @@
 //! The commands that read or write whole buckets: `import`, `export`, `feed`, `backup` and `restore`.
 
 mod backup;
+mod batcher;
+mod checkpoint;
 mod export;
 mod feed;
 mod import;

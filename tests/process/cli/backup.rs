@@ -122,10 +122,7 @@ fn a_backup_holds_everything_and_comes_back() {
     assert_eq!(shown["buckets"][1]["files"][0]["records"], 2);
     assert_eq!(shown["buckets"][0]["files"], json!([]));
     let read = shown["buckets"][1]["read"].as_u64().unwrap();
-    assert!(
-        read < 100,
-        "the changed keys and one of each page, not {read}"
-    );
+    assert!(read < 100, "only the changed keys, not {read}");
     let verified = dev.ok(&["backup", "verify", "tuesday"]).json;
     for field in ["keys", "siblings", "bytes"] {
         assert_eq!(verified[field], tuesday[field], "{field}");

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 fn write_file(dev: &Dev, day: &str, count: usize, tail: &str) {
     let lines =
         (0..count).map(|id| json!({ "id": format!("k{id}"), "day": day }).to_string() + "\n");
-    fs::write(dev.path(day), lines.collect::<String>() + tail).unwrap();
+    fs::write(dev.dir.path().join(day), lines.collect::<String>() + tail).unwrap();
 }
 
 fn swap(file: &str) -> [&str; 8] {

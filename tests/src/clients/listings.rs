@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use quorate_core::cursor_position;
-use quorate_wire::{KeysReply, KeysRequest, Request};
+use quorate_wire::{KeyItem, KeysReply, KeysRequest, Request};
 
 use crate::{
     clients::{
@@ -31,6 +31,8 @@ impl World {
         let request = Request::Keys(KeysRequest {
             bucket: self.options.bucket().to_owned(),
             limit: *rng.pick(&[10, 1_000, 1_000]),
+            values: rng.below(2) == 0,
+            last_token: (rng.below(4) == 0).then(|| rng.pick(&self.layout.record_keys).token),
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
@@ -45,8 +47,18 @@ impl World {
     }
 
     /// Checks that a page of a key listing omits no key that lies within the page's range and must have a
-    /// value.
-    pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> CheckResult {
+    /// value. Listed values are checked as the answer to a get.
+    pub(crate) fn check_page(
+        &mut self,
+        request: &Request,
+        reads: &[Read],
+        page: &KeysReply,
+    ) -> CheckResult {
+        let last_token = if let Request::Keys(keys) = request {
+            keys.last_token
+        } else {
+            None
+        };
         for read in reads {
             let name = self.workload.name(read.key);
             let record = &self.layout.record_keys[index_of(read.key)];
@@ -54,9 +66,17 @@ impl World {
             let is_within = page
                 .cursor
                 .as_ref()
-                .is_none_or(|end| cursor <= cursor_position(end));
-            if is_within && !page.items.iter().any(|item| item.name() == name) {
-                listing::left_out(&self.history, &self.session, read, self.now)?;
+                .is_none_or(|end| cursor <= cursor_position(end))
+                && last_token.is_none_or(|last| record.token <= last);
+            match page.items.iter().find(|item| item.name() == name) {
+                Some(_) if !is_within => listing::beyond_its_end(read, self.now)?,
+                Some(KeyItem {
+                    found: Some(found), ..
+                }) => self.check_item(read, found)?,
+                None if is_within => {
+                    listing::left_out(&self.history, &self.session, read, self.now)?
+                }
+                Some(_) | None => {}
             }
         }
         Ok(())

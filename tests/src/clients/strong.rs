@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
-    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, Limit, QueryRequest, Range, Request,
-    Response, Source, Update, WriteRequest,
+    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, KeysRequest, Limit, QueryRequest,
+    Range, Request, Response, Source, Update, WriteRequest,
 };
 
 use quorate_core::{
+    CursorScope,
     cluster::buckets::Catalogue,
     message::{BucketId, Message, fetch::Fetch},
     storage::{Table, format},
@@ -264,7 +265,8 @@ pub(crate) fn name(key: usize) -> Bytes {
 }
 
 /// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
-/// query. With a feed, some reads are snapshots of a part that has only their key.
+/// query. With a feed, some reads are snapshots of a part that has only their key. Some other reads
+/// list the key's token with values.
 fn request(op: u32, key: usize, action: &Action, timeout_ms: u32, data: &DataOptions) -> Request {
     let bucket = STRONG_BUCKET.to_owned();
     let key = name(key);
@@ -293,6 +295,18 @@ fn request(op: u32, key: usize, action: &Action, timeout_ms: u32, data: &DataOpt
             limit: 2,
             r: None,
             timeout_ms,
+        });
+    }
+    if *action == Action::Get && op.is_multiple_of(7) {
+        let token = Token::of(TOKEN_SEED, &bucket, &key).get();
+        return Request::Keys(KeysRequest {
+            bucket,
+            cursor: CursorScope::AnyListing.seal(&token.to_be_bytes()),
+            limit: 2,
+            last_token: Some(token),
+            values: true,
+            timeout_ms,
+            ..KeysRequest::default()
         });
     }
     if *action == Action::Get {
@@ -505,6 +519,10 @@ impl World {
                 None if page.cursor.is_none() => Told::Value(None, None),
                 None => return Ok(()),
             },
+            Response::Keys(page) => match page.items.first().and_then(|item| item.found.as_ref()) {
+                Some(item) => Told::Value(item.siblings[0].value.clone(), item.version),
+                None => return Ok(()),
+            },
             Response::Changes(page) => match page.changes.first() {
                 Some(item) => Told::Value(
                     item.siblings.first().and_then(|only| only.value.clone()),
@@ -527,8 +545,7 @@ impl World {
                 let detail = format!("operation {op} was answered {error}");
                 return Err(Broken::new("no phantom (P8)", self.now, detail));
             }
-            Response::Keys(_)
-            | Response::Unchanged
+            Response::Unchanged
             | Response::Explained(_)
             | Response::Bucket(_)
             | Response::Buckets(_)
@@ -593,7 +610,7 @@ impl World {
         let doubtful = open.doubtful;
         let is_read = matches!(
             open.request,
-            Request::Get(_) | Request::Query(_) | Request::Feed(_)
+            Request::Get(_) | Request::Keys(_) | Request::Query(_) | Request::Feed(_)
         );
         if !answered {
             let options = &self.strong.options;

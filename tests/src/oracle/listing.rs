@@ -59,6 +59,12 @@ pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> C
     }
 }
 
+/// Reports that a page has a key which the next page or range has again.
+pub fn beyond_its_end(read: &Read, at: u64) -> CheckResult {
+    let detail = format!("a page has key {}, which lies beyond its end", read.key);
+    Err(Broken::new(PROMISE, at, detail))
+}
+
 /// Reports that a listing of keys does not end.
 pub fn endless(at: u64) -> CheckResult {
     let detail = "no listing of all keys at rest".to_owned();

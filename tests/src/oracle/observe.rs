@@ -342,9 +342,9 @@ impl World {
             (Call::Token(number), _) => self
                 .check_token(*number, &attempt.request, response)
                 .map(|()| None),
-            (Call::List(reads), Response::Keys(page)) => {
-                self.check_page(reads, page).map(|()| None)
-            }
+            (Call::List(reads), Response::Keys(page)) => self
+                .check_page(&attempt.request, reads, page)
+                .map(|()| None),
             (Call::Query(asked), Response::Found(page)) => {
                 self.check_found(asked, page).map(|()| None)
             }

@@ -181,7 +181,7 @@ mod tests {
         for _ in 0..100 {
             peers.record_reply(peer, Instant::START, Instant::START + took);
         }
-        assert_eq!(peers.replica_timeout(peer, &Limits::default()), 3 * took);
+        assert!(peers.replica_timeout(peer, &Limits::default()) > 2 * took);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Packs the messages of many gets and writes into one frame, which the receiver handles as one batch.
 //!
-//! Each message keeps its own id and epochs, and is checked, answered and repeated by itself. The order stays,
-//! because a delta that overtakes its base costs a round trip.
+//! Each message keeps its own id and epochs, and is checked, answered and repeated by itself. The order
+//! stays, because a delta that overtakes its base costs a round trip.
 //!
 //! The frame has the kind [`PEER_BATCH`], and its body is a list. Except in forwarded writes, fields are
 //! known by their position. So a new field in one of those messages needs a new version of the protocol.

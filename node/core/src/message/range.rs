@@ -88,6 +88,15 @@ pub enum RangeKind {
         /// Only the keys that begin with these bytes.
         prefix: Bytes,
     },
+    /// For a listing with values: the digests of a bucket's records.
+    Records {
+        /// The bucket.
+        bucket: BucketId,
+        /// Only the keys that begin with these bytes.
+        prefix: Bytes,
+        /// True to get the live records too.
+        values: bool,
+    },
     /// For a query: the digests of the items of a collection.
     Items {
         /// The key of the collection, with an empty sort key.
@@ -121,9 +130,11 @@ impl RangeKind {
     /// Returns the priority of the request and of its reply.
     pub(crate) const fn class(&self) -> Class {
         match self {
-            Self::Keys { .. } | Self::Items { .. } | Self::Index(_) | Self::Changes(_) => {
-                Class::Data
-            }
+            Self::Keys { .. }
+            | Self::Records { .. }
+            | Self::Items { .. }
+            | Self::Index(_)
+            | Self::Changes(_) => Class::Data,
             Self::Inspection | Self::Transfer { .. } | Self::Quarantine => Class::Bulk,
         }
     }
@@ -185,7 +196,7 @@ pub struct Row {
     /// Of an item: true if it has no value.
     #[serde(rename = "t", skip_serializing_if = "std::ops::Not::not")]
     pub is_deleted: bool,
-    /// In an inspection: true if the node may have lost an earlier state of the key.
+    /// True if the node may have lost an earlier state of the key.
     #[serde(rename = "s", skip_serializing_if = "std::ops::Not::not")]
     pub is_suspect: bool,
 }

@@ -13,7 +13,7 @@ use quorate_wire::{BucketInfo, JobKind, NodeJob, NodeStatus, RingReply, UnderRep
 use crate::{
     cluster::{access::AccessTable, hedging::Hedging},
     effect::api::{Gauges, Moment},
-    maintain::{sync::anti_entropy::AntiEntropy, transfer::plan::Reason},
+    maintain::transfer::plan::Reason,
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
     node::parts::Parts,
     runtime::context::Shared,
@@ -347,7 +347,7 @@ impl<'a> View<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        AntiEntropy::audit_stored_hashes(cluster, objects, trees)
+        self.parts.sync.audit_stored_hashes(cluster, objects, trees)
     }
 
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on

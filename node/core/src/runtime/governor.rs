@@ -12,8 +12,8 @@
 //! works, however long that takes.
 //!
 //! Missing copies are a risk to clients too. So rebuilds, ring changes and hints together get at least the
-//! *transfer share*. Their pages are charged by size. On a busy node, a page spends most of its time in queues
-//! behind requests, and a pause in proportion to that time would slow the job down twice.
+//! *transfer share*. Their pages are charged by size. On a busy node, a page spends most of its time in
+//! queues behind requests, and a pause in proportion to that time would slow the job down twice.
 //!
 //! Distance is not load. A request may take a few round trips to the farthest member without being
 //! slow, and the time that a step of a job spends on the network is rest, not work.

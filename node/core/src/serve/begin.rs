@@ -58,7 +58,9 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
 pub(crate) const fn classify_pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
     if matches!(request, Request::Wait(_) | Request::Feed(_)) {
         RequestPace::Waiting
-    } else if matches!(request, Request::Get(get) if get.background) {
+    } else if matches!(request, Request::Get(get) if get.background)
+        || matches!(request, Request::Keys(keys) if keys.background)
+    {
         RequestPace::Background
     } else {
         RequestPace::Urgent(cx.now.mono)

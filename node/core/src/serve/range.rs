@@ -14,9 +14,9 @@
 //! | `server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
 //! | `read.rs` | fills one page from the store |
 //! | `kinds.rs` | for each kind: what is scanned, when a node must refuse, and what a row has |
-//! | `merge.rs` | lines up the pages of several nodes |
+//! | `merge.rs` | lines up the pages of several nodes, and compares their copies |
 //! | `cursor.rs` | the envelope of the cursors that clients get |
-//! | `listing.rs` | the coordinator of a listing of keys |
+//! | `listing.rs` | the coordinator of a listing of keys, with or without values |
 //! | `plan.rs` | checks a query, and turns its range and cursor into store keys |
 //! | `query.rs` | the coordinator of a query |
 //!

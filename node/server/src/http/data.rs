@@ -242,6 +242,7 @@ pub(super) async fn list_keys(
         limit: query.limit.unwrap_or(PAGE_LIMIT),
         r: None,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
+        ..KeysRequest::default()
     });
     let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
         return Err(HttpError::unexpected_answer());

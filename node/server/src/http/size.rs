@@ -78,6 +78,7 @@ impl BucketReader<'_> {
                 limit: PAGE_ITEMS,
                 r: None,
                 timeout_ms: TIMEOUT_MS,
+                ..KeysRequest::default()
             });
             let Response::Keys(page) = self.send_request(request).await? else {
                 return Err(HttpError::unexpected_answer());

@@ -1,6 +1,6 @@
 //! Estimates the size of an answer before its request starts, from recent answers of the same kind.
 //!
-//! Each bucket has one estimate for gets, one for queries, and one for writes, whose answers hold only the
+//! Each bucket has one estimate for gets, one for pages, and one for writes, whose answers hold only the
 //! values of concurrent writers. So large values in one bucket do not slow down the requests for another.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{FoundItem, Request, Response, Version};
+use quorate_wire::{FoundItem, KeyItem, KeysRequest, Request, Response, Version};
 use rustc_hash::FxBuildHasher;
 
 /// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
@@ -78,7 +78,7 @@ impl AnswerSizes {
                 write.value.as_ref().map_or(0, Bytes::len),
             );
         }
-        if let Request::Query(_) = request {
+        if let Request::Query(_) | Request::Keys(KeysRequest { values: true, .. }) = request {
             return self.pages[slot].load(Ordering::Relaxed);
         }
         let is_write = matches!(request, Request::Put(_) | Request::Delete(_));
@@ -100,7 +100,9 @@ impl AnswerSizes {
     pub(crate) fn record_response(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {
             add_sample(&self.reads[slot], total_value_bytes(&got.siblings));
-        } else if let Response::Found(_) = response {
+        } else if matches!(response, Response::Found(_))
+            || matches!(response, Response::Keys(page) if page.items.iter().any(|item| item.found.is_some()))
+        {
             add_sample(&self.pages[slot], response_bytes(response));
         } else if let Response::Written(written) = response {
             add_sample(&self.writes[slot], total_value_bytes(&written.siblings));
@@ -122,12 +124,14 @@ fn add_sample(mean: &AtomicUsize, bytes: usize) {
     );
 }
 
-/// The size of what a get or a query has read; zero for other answers.
+/// The size of what a get, a query or a listing has read; zero for other answers.
 pub(crate) fn response_bytes(response: &Response) -> usize {
     if let Response::Got(got) = response {
         total_value_bytes(&got.siblings)
     } else if let Response::Found(page) = response {
         page.items.iter().map(FoundItem::bytes).sum()
+    } else if let Response::Keys(page) = response {
+        page.items.iter().map(KeyItem::bytes).sum()
     } else if let Response::Changes(page) = response {
         page.changes.iter().map(FoundItem::bytes).sum()
     } else {

@@ -106,6 +106,7 @@ mod tests {
             key: (number / items_each).to_string().into(),
             sort: number.to_string().into(),
             digest: Some(0),
+            ..KeyItem::default()
         };
         let mut all: Vec<_> = (0..keys * items_each).map(item).collect();
         all.sort_by_cached_key(|item| token(&item.key).get());

@@ -62,7 +62,7 @@ use crate::cli::{
 pub(crate) use self::restore::RestoreArgs;
 
 /// The number of pages of records that may wait for the thread that writes the backup's files.
-const PAGES: usize = 1;
+const PAGES: usize = 4;
 
 /// Copy buckets into a new directory, with all siblings and settings.
 #[derive(Debug, clap::Args)]
@@ -402,7 +402,7 @@ impl BucketCopy {
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source = Pages::new(client, &name, r, retry_for, cursor, tally).paced();
+        let mut source = Pages::new(client, &settings, seed, r, retry_for, cursor, tally).paced();
         if let Some(chain) = &*earlier {
             source = source.since(Box::new(chain.outlines(&name)));
             if let Some((changed, _)) = changed {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::Client;
+use quorate_client::{Client, tools};
 use quorate_server::view::data::{BucketKeyView, ValueView};
 use serde::Serialize;
 use serde_json::Value;
@@ -74,7 +74,7 @@ impl ExportArgs {
     ) -> Result<u8, Failure> {
         let tally = BulkTally::default();
         let mut losses = TsvLosses::default();
-        let bucket = client.admin().bucket(&self.bucket).await?;
+        let bucket = client.admin().bucket(&self.bucket).await?.pinned();
         if bucket.sorted && self.format == ExportFormat::Tsv {
             return Err(Failure::usage(
                 "tsv has no column for sort keys; export this bucket as jsonl",
@@ -82,7 +82,8 @@ impl ExportArgs {
         }
         let mut pages = Pages::new(
             client,
-            &self.bucket,
+            &bucket,
+            tools::ring(client).await?.ring.seed(),
             self.r,
             retry_for,
             Bytes::new(),

@@ -5,7 +5,8 @@
 //!
 //! Lines are distributed over workers by key, so lines with the same key are written in order. The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
-//! earlier writes, and continues from there. After success, every key has the value of its last
+//! earlier writes. It skips those before the checkpoint of an interrupted import of the same file.
+//! After success, every key has the value of its last
 //! line. Concurrent writes of other clients stay as siblings. In a bucket with a time to live, a
 //! repeated import writes every line again, which renews it.
 //!
@@ -20,8 +21,11 @@ mod swap;
 mod worker;
 
 use std::{
-    fs::File,
+    collections::HashSet,
+    fs::{File, Metadata},
     io::{BufRead, BufReader},
+    iter,
+    os::unix::fs::MetadataExt as _,
     path::PathBuf,
     sync::{
         Arc,
@@ -31,6 +35,7 @@ use std::{
 };
 
 use quorate_client::Client;
+use quorate_core::model::limits::Limits;
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use serde_json::{Value, json};
 use tokio::{
@@ -46,16 +51,23 @@ use self::{
     worker::{ImportWorker, LineSource, QueuedLine},
 };
 use super::{
+    batcher::KEYS_IN_PROGRESS,
+    checkpoint::Checkpoint,
     progress::{ProgressTask, stuck_on_full_disks},
-    record::{RECORD_LINE_BYTES_MAX, RestoreStart, still_exists},
+    record::{RestoreStart, still_exists},
     tally::BulkTally,
 };
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// The number of lines that may wait for one worker.
-const QUEUE: usize = 4;
+const QUEUE: usize = 8;
 /// The memory budget for lines that are being written, in KiB.
-const LINES_KIB: usize = 64 << 10;
+const LINES_KIB: u32 = 16 << 10;
+/// The number of keys that the import remembers, which takes 18 MiB. A later line with another key that came
+/// before costs one more request, and is not counted as a replacement.
+const SEEN_KEYS_MAX: usize = 1_800_000;
+/// The number of lines that are taken from the reading thread at once, so that it is seldom woken.
+const LINES_AT_ONCE: usize = 512;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
@@ -67,6 +79,8 @@ const RESUME: &str = "import the same lines again. Until then, some keys may lac
 ///
 /// A snapshot of Redis or Valkey (dump.rdb) is recognised, and checked before anything is written. Its keys
 /// keep their types and expiry. The import names what it leaves out, such as streams, and then exits with 2.
+///
+/// If the import of a file is interrupted, the same command goes on where it was.
 ///
 /// While replicas are down, the import retries a line without end. Full disks end the import after a
 /// minute without progress. Use --timeout to set a limit for each line instead.
@@ -98,8 +112,8 @@ pub(crate) struct ImportArgs {
     /// changes. Reads go on meanwhile, and writes are refused. Not for strong buckets. See bucket rollback.
     #[arg(long)]
     swap: bool,
-    /// Number of concurrent writes.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Number of lines that are written at once. They share batches.
+    #[arg(long, default_value_t = KEYS_IN_PROGRESS, value_parser = clap::value_parser!(u16).range(1..=4096))]
     concurrency: u16,
 }
 
@@ -193,8 +207,8 @@ impl ImportArgs {
         if self.is_snapshot(input.fill_buf()?)? {
             run.snapshot(input, file).await
         } else {
-            let size = file.and_then(|file| Some(file.metadata().ok()?.len()));
-            run.lines(input, size).await
+            let file = file.and_then(|file| file.metadata().ok());
+            run.lines(input, file).await
         }
     }
 
@@ -289,7 +303,7 @@ impl ImportRun<'_> {
     async fn lines(
         &self,
         mut input: Box<dyn BufRead + Send>,
-        size: Option<u64>,
+        file: Option<Metadata>,
     ) -> Result<ImportReport, Failure> {
         let mut lines = LineReader {
             format: self.args.format(input.fill_buf()?)?,
@@ -301,12 +315,24 @@ impl ImportRun<'_> {
         let mut source = LineSource::Values;
         if lines.has_records() {
             source = LineSource::Export;
-            lines.bytes_max = RECORD_LINE_BYTES_MAX;
+            // JSON may escape one byte as six.
+            lines.bytes_max =
+                6 * Limits::default().siblings_bytes(self.bucket.siblings_max) + (1 << 20);
         }
+        let size = file.as_ref().map(Metadata::len);
+        // With a ttl, each import renews all its keys.
+        let is_renewal = source == LineSource::Values && self.bucket.ttl_ms > 0;
+        let input_name = file.filter(|_| !is_renewal).map(|file| {
+            format!(
+                "{:?}",
+                (&lines, file.ino(), size, file.ctime(), file.ctime_nsec())
+            )
+        });
         let read = Arc::new(AtomicU64::new(0));
         let lines = lines.read(input, read.clone());
         let part = move || Some((read.load(Ordering::Relaxed), size?));
-        self.write(lines, source, part).await?;
+        self.write(lines, source, input_name.as_deref(), part)
+            .await?;
         Ok(self.report_lines())
     }
 
@@ -329,7 +355,8 @@ impl ImportRun<'_> {
         let start = RestoreStart::ask(self.client, Instant::now(), self.retry_for).await?;
         let database = self.args.db.unwrap_or(0);
         let (lines, left_out) = file.clone().read(database, &self.bucket, start);
-        self.write(lines, LineSource::Snapshot, move || file.progress())
+        // A checkpoint would be wrong: the numbers of the keys shift when some expire.
+        self.write(lines, LineSource::Snapshot, None, move || file.progress())
             .await?;
         Ok(self.report_snapshot(left_out.await?))
     }
@@ -348,31 +375,32 @@ impl ImportRun<'_> {
         &self,
         lines: mpsc::Receiver<LineResult>,
         source: LineSource,
+        input_name: Option<&str>,
         part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Result<(), Failure> {
         let client = self.client;
         let tally = &self.tally;
         let unit = self.unit(source);
+        let checkpoint = Checkpoint::open(client, &self.bucket, input_name).await;
         let progress = ProgressTask::start(tally.clone(), unit, part);
-        let workers = (0..self.args.concurrency).map(|_| {
-            ImportWorker::new(
-                client.clone(),
-                &self.bucket,
-                source,
-                self.args
-                    .key
-                    .iter()
-                    .chain(&self.args.sort)
-                    .cloned()
-                    .collect(),
-                self.retry_for,
-                tally.clone(),
-            )
-        });
+        let worker = Arc::new(ImportWorker::new(
+            client.clone(),
+            &self.bucket,
+            source,
+            self.args
+                .key
+                .iter()
+                .chain(&self.args.sort)
+                .cloned()
+                .collect(),
+            self.retry_for,
+            tally.clone(),
+            checkpoint,
+        ));
         let stuck = stuck_on_full_disks(client, tally, RESUME);
         let worked = tokio::select! {
             biased;
-            worked = self.work(workers, lines) => worked,
+            worked = self.work(&worker, lines) => worked,
             failure = stuck, if self.retry_for.is_none() => Err(failure),
         };
         progress.end().await;
@@ -382,23 +410,26 @@ impl ImportRun<'_> {
             }
             failure
         })?;
+        Checkpoint::finish(iter::once(&worker.checkpoint));
         still_exists(client, &self.bucket).await
     }
 
     async fn work(
         &self,
-        idle: impl Iterator<Item = ImportWorker>,
+        worker: &Arc<ImportWorker>,
         mut lines: mpsc::Receiver<LineResult>,
     ) -> Result<(), Failure> {
         let mut workers = JoinSet::new();
-        let mut queues = Vec::new();
-        for worker in idle {
-            let (queue, jobs) = mpsc::channel(QUEUE);
-            queues.push(queue);
-            workers.spawn(worker.run(jobs));
-        }
-        let room = Arc::new(Semaphore::new(LINES_KIB));
-        while let Some(line) = lines.recv().await {
+        let mut queues = vec![None; self.args.concurrency.into()];
+        let room = Arc::new(Semaphore::new(LINES_KIB as usize));
+        let mut seen = HashSet::new();
+        let mut next = Vec::new();
+        loop {
+            if next.is_empty() {
+                lines.recv_many(&mut next, LINES_AT_ONCE).await;
+                next.reverse();
+            }
+            let Some(line) = next.pop() else { break };
             let line = match line? {
                 Ok(line) => line,
                 Err(bad) => {
@@ -408,15 +439,43 @@ impl ImportRun<'_> {
                     continue;
                 }
             };
-            let kib = LINES_KIB.min(1 + (line.key.bytes() + line.value.len()) / 1024);
-            let kib = u32::try_from(kib).unwrap_or(u32::MAX);
+            let hash = line.key_hash();
+            let repeats_key = if seen.len() < SEEN_KEYS_MAX {
+                !seen.insert(hash)
+            } else {
+                seen.contains(&hash)
+            };
+            worker
+                .checkpoint
+                .confirm(self.client, &self.bucket.name, &line.key)
+                .await;
+            if !worker.checkpoint.begin(line.number) {
+                self.tally.done(1);
+                if repeats_key {
+                    self.tally.replaced();
+                }
+                continue;
+            }
+            let kib = LINES_KIB.min(line.kib());
             // This cannot fail: the semaphore is never closed, and no line asks for more than it has.
             let Ok(room) = room.clone().acquire_many_owned(kib).await else {
                 break;
             };
-            let queue = line.key_hash() % u64::from(self.args.concurrency);
-            let queue = &queues[usize::try_from(queue).unwrap_or(0)];
-            if queue.send(QueuedLine { line, _room: room }).await.is_err() {
+            let at = usize::try_from(hash % u64::from(self.args.concurrency)).unwrap_or(0);
+            let queue = queues[at].get_or_insert_with(|| {
+                let (queue, jobs) = mpsc::channel(QUEUE);
+                workers.spawn(worker.clone().run(jobs));
+                queue
+            });
+            if queue
+                .send(QueuedLine {
+                    line,
+                    repeats_key,
+                    _room: room,
+                })
+                .await
+                .is_err()
+            {
                 // The worker's queue is closed: it has stopped at a fatal error, which is returned below.
                 break;
             }
@@ -492,8 +551,13 @@ impl ImportRun<'_> {
             took.as_secs_f64()
         )];
         if replaced != 0 {
+            let at_least = if imported > SEEN_KEYS_MAX as u64 {
+                "at least "
+            } else {
+                ""
+            };
             text.push(format!(
-                "  {replaced} of them replaced an earlier line with the same key"
+                "  {at_least}{replaced} of them replaced an earlier line with the same key"
             ));
         }
         if expired != 0 {

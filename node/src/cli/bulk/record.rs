@@ -3,6 +3,7 @@
 mod apply;
 mod line;
 mod pages;
+mod ranges;
 
 pub(crate) use self::{
     apply::{

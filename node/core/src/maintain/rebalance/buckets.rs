@@ -10,6 +10,7 @@
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
     AccessChange, BucketChange, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+    bulk_load::LoadChange,
 };
 
 use crate::{
@@ -29,7 +30,7 @@ use crate::{
     },
 };
 
-pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
     RingEpoch::new(cx.cluster.config.epoch.get() + 1)
 }
 
@@ -136,7 +137,31 @@ impl RingChange {
         ))
     }
 
-    pub(super) fn check_majority(
+    /// Proposes to cancel a load whose lease has ended, if this node is the first voter that is up.
+    pub(super) fn cancel_abandoned_load(&mut self, cx: &mut Cx<'_>, directory: &Directory) {
+        let Some((name, ticket)) = self.leases.expired(cx) else {
+            return;
+        };
+        let cluster = cx.cluster;
+        let mut voters = cluster.config.voters.iter().map(|voter| voter.node);
+        if voters.find(|node| cluster.is_up(*node)) != Some(cluster.me)
+            || self.proposing.is_some()
+            || self.check_majority(cx, directory, "buckets").is_err()
+        {
+            return;
+        }
+        let epoch = next_epoch(cx);
+        let mut next = catalogue_for_epoch(cx, epoch);
+        if next
+            .change_loads(cluster.me, &name, &LoadChange::Cancel(ticket), epoch)
+            .is_ok()
+        {
+            let note = format!("bucket {name}: an abandoned load is cancelled");
+            self.propose_in_background(cx, &cluster.config.defining(next.to_bytes().into(), note));
+        }
+    }
+
+    fn check_majority(
         &self,
         cx: &Cx<'_>,
         directory: &Directory,

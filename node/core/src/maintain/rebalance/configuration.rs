@@ -47,6 +47,7 @@ fn stale_read_of_dropped(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
         (id, epoch, request.key.bucket)
     } else if let Message::ReadRange { id, epoch, request } = message
         && let RangeKind::Keys { bucket, .. }
+        | RangeKind::Records { bucket, .. }
         | RangeKind::Items {
             collection: RecordKey { bucket, .. },
             ..

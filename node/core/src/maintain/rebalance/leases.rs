@@ -1,4 +1,4 @@
-//! Cancels a bulk load whose owner no longer renews its lease.
+//! Finds a bulk load whose owner no longer renews its lease.
 //!
 //! Each node counts the time for which it has seen a load unchanged, so no clocks are compared. An early
 //! cancellation would cost only the load: its swap is then refused.
@@ -7,10 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::{Phase, RingEpoch};
-use quorate_wire::bulk_load::LoadChange;
 
-use super::{buckets::next_epoch, change::RingChange, floors::catalogue_for_epoch};
-use crate::{maintain::lifecycle::directory::Directory, runtime::context::Cx};
+use crate::runtime::context::Cx;
 
 /// The leases of the open loads.
 #[derive(Debug, Default)]
@@ -22,7 +20,7 @@ pub(super) struct Leases {
 
 impl Leases {
     /// Returns the bucket and the ticket of a load whose lease has ended.
-    fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
+    pub(super) fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
         let config = &cx.cluster.config;
         if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {
             let before = std::mem::take(&mut self.ends);
@@ -37,31 +35,5 @@ impl Leases {
         }
         let ((name, ticket, _), _) = self.ends.iter().find(|(_, end)| **end <= cx.now.mono)?;
         Some((name.clone(), *ticket))
-    }
-}
-
-impl RingChange {
-    /// Proposes to cancel a load whose lease has ended, if this node is the first voter that is up.
-    pub(super) fn cancel_abandoned_load(&mut self, cx: &mut Cx<'_>, directory: &Directory) {
-        let Some((name, ticket)) = self.leases.expired(cx) else {
-            return;
-        };
-        let cluster = cx.cluster;
-        let mut voters = cluster.config.voters.iter().map(|voter| voter.node);
-        if voters.find(|node| cluster.is_up(*node)) != Some(cluster.me)
-            || self.proposing.is_some()
-            || self.check_majority(cx, directory, "buckets").is_err()
-        {
-            return;
-        }
-        let epoch = next_epoch(cx);
-        let mut next = catalogue_for_epoch(cx, epoch);
-        if next
-            .change_loads(cluster.me, &name, &LoadChange::Cancel(ticket), epoch)
-            .is_ok()
-        {
-            let note = format!("bucket {name}: an abandoned load is cancelled");
-            self.propose_in_background(cx, &cluster.config.defining(next.to_bytes().into(), note));
-        }
     }
 }

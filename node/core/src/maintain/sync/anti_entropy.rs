@@ -810,16 +810,13 @@ impl AntiEntropy {
     /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
     /// `None` if they agree, or if a restart would not use the hashes.
     pub(crate) fn audit_stored_hashes(
+        &self,
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let mut next = Forest::new(
-            &cluster.context_key,
-            cluster.me,
-            cluster.gossip.life(),
-            cluster.tree_depth(),
-        );
+        let life = self.forest.next_life_to_trust_seal();
+        let mut next = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
         next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {

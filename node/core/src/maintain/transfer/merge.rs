@@ -47,7 +47,8 @@ pub(super) struct PageMerger {
     handle: OpHandle,
     source: NodeId,
     in_flight: usize,
-    /// How many records of the current slice have met no limit.
+    /// The records of the current slice, and those among them that have met no limit.
+    submitted: usize,
     taken: usize,
     /// The length of a slice. After a refusal it is what the replica has taken: otherwise the end of a slice
     /// could be refused every time. It doubles with each stored page.
@@ -61,6 +62,7 @@ impl PageMerger {
             handle,
             source,
             in_flight: 0,
+            submitted: 0,
             taken: 0,
             slice_keys: cx.limits.slice_keys(),
             is_refused: false,
@@ -83,10 +85,12 @@ impl PageMerger {
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> Merged {
         while self.in_flight == 0 {
             if std::mem::take(&mut self.is_refused) {
-                self.slice_keys = self.taken.max(1);
+                if self.taken < self.submitted {
+                    self.slice_keys = self.taken.max(1);
+                }
                 return Merged::Refused;
             }
-            if page.rows.len() == 0 {
+            if page.rows.as_slice().is_empty() {
                 self.slice_keys = (self.slice_keys * 2).min(cx.limits.slice_keys());
                 return Merged::Complete;
             }
@@ -102,6 +106,7 @@ impl PageMerger {
                     self.submit_merge(cx, page, row);
                 }
             });
+            self.submitted = self.in_flight;
         }
         Merged::Pending
     }

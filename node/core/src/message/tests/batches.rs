@@ -56,7 +56,11 @@ fn batches_have_their_golden_bytes() {
             bodies.extend_from_slice(&frame.body);
         }
     }
-    assert_eq!(crc32c::crc32c(&bodies), 0, "the protocol has changed");
+    assert_eq!(
+        crc32c::crc32c(&bodies),
+        0xb8a9_ee55,
+        "the protocol has changed"
+    );
 }
 
 #[test]

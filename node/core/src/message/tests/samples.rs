@@ -124,6 +124,11 @@ fn range_reads() -> Vec<Message> {
             bytes_max: 100,
         },
         RangeKind::Quarantine,
+        RangeKind::Records {
+            bucket,
+            prefix: KEY,
+            values: true,
+        },
     ];
     let mut reads = kinds.map(|kind| {
         ReadRange::new(

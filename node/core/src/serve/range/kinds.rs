@@ -31,6 +31,8 @@ use crate::{
 const LISTING_SCAN_RECORDS: usize = 1_024;
 /// The bytes in one scan of a listing. Most are values, which its rows leave out.
 const LISTING_SCAN_BYTES: usize = 4 << 20;
+/// The rows in a page of a listing with values. They are decoded under the node's lock.
+const VALUE_ROWS_MAX: usize = 500;
 /// The bytes in one scan for an operator.
 const INSPECTION_SCAN_BYTES: usize = 512 << 10;
 /// The pages that a node reads for operators at once.
@@ -120,6 +122,13 @@ impl ScanRules {
                 bucket: Some(collection.bucket),
                 ..query
             },
+            RangeKind::Records { bucket, .. } => {
+                let rows = rows.min(VALUE_ROWS_MAX).min(cx.limits.listing_records_max);
+                Self {
+                    bucket: Some(*bucket),
+                    ..one_scan(ReadPool::Listings, rows, PAGE_BYTES)
+                }
+            }
             RangeKind::Index(_) => Self {
                 table: Table::Index,
                 ..query
@@ -168,12 +177,12 @@ pub(super) fn check_complete(
         // These callers want whatever the disk has.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
         _ if !cx.replica.counts_for_reads() => Some(PageRefusal::Incomplete),
-        RangeKind::Keys { .. } | RangeKind::Items { .. }
+        RangeKind::Keys { .. } | RangeKind::Records { .. } | RangeKind::Items { .. }
             if has_gap(cx, bucket, &request.keys.tokens()) =>
         {
             Some(PageRefusal::Gap)
         }
-        RangeKind::Keys { .. } => None,
+        RangeKind::Keys { .. } | RangeKind::Records { .. } => None,
         RangeKind::Items { collection, .. } => (uses_consensus(cx, collection)
             && !cx.may_vote(collection))
         .then_some(PageRefusal::NotVoting),
@@ -214,6 +223,7 @@ pub(super) fn page_metadata(
 ) -> Result<Option<PageAnnex>, PageRefusal> {
     Ok(match &request.kind {
         RangeKind::Keys { .. }
+        | RangeKind::Records { .. }
         | RangeKind::Items { .. }
         | RangeKind::Index(_)
         | RangeKind::Quarantine => None,
@@ -271,19 +281,23 @@ impl<'a> Projection<'a> {
         let mut row = Row::default();
         match self.kind {
             RangeKind::Keys { bucket, prefix } => {
-                let key = record_key()
-                    .filter(|key| key.bucket == *bucket && key.parts().0.starts_with(prefix))?;
+                let key = listed_key(store_key, *bucket, prefix)?;
                 // An unreadable record is a row too, so that its key does not look absent.
                 if let Ok(mut record) = format::decode(&key, value) {
                     record.version_set = record.version_set.without_values();
                     row.record = format::encode(&key, &record);
                 }
             }
+            RangeKind::Records {
+                bucket,
+                prefix,
+                values,
+            } => {
+                let key = listed_key(store_key, *bucket, prefix)?;
+                row = comparable_row(cx, &key, value, *values);
+            }
             RangeKind::Items { values, .. } => {
-                row = trusted_digest_row(cx, &record_key()?, value).unwrap_or_default();
-                if *values && row.digest.is_some() && !row.is_deleted {
-                    row.record = value.clone();
-                }
+                row = comparable_row(cx, &record_key()?, value, *values)
             }
             RangeKind::Index(_) => {}
             RangeKind::Changes(log) => {
@@ -342,6 +356,27 @@ impl<'a> Projection<'a> {
     fn hasher(&mut self, cx: &Cx<'_>) -> &mut Hasher {
         self.hasher
             .get_or_insert_with(|| Hasher::new(&cx.cluster.context_key, cx.cluster.me))
+    }
+}
+
+/// Returns the key of a record, if a listing of this bucket and prefix has it.
+fn listed_key(store_key: &Bytes, bucket: BucketId, prefix: &[u8]) -> Option<RecordKey> {
+    RecordKey::parse(store_key)
+        .filter(|key| key.bucket == bucket && key.parts().0.starts_with(prefix))
+}
+
+/// Returns a row that the coordinator compares with those of other owners.
+fn comparable_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes, with_record: bool) -> Row {
+    match trusted_digest_row(cx, key, value) {
+        Some(row) if with_record && !row.is_deleted => Row {
+            record: value.clone(),
+            ..row
+        },
+        Some(row) => row,
+        None => Row {
+            is_suspect: Held::decode(key, value).is_suspect(),
+            ..Row::default()
+        },
     }
 }
 

@@ -7,21 +7,24 @@
 //!
 //! A damaged copy does not count towards the quorum. A key with too few sound copies is listed
 //! without a digest: only a read can tell whether it exists, and a backup must not miss it.
+//!
+//! A listing *with values* asks only a quorum: one owner for its records, the others for digests. It merges
+//! nothing. A key has values only if its copies agree; the client reads the others, which repairs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, Bytes};
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
-use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, Response};
+use quorate_wire::{ErrorBody, ErrorCode, FoundItem, KeyItem, KeysReply, KeysRequest, Response};
 
 use super::{
     cursor::CursorScope,
-    merge::{MergedPages, RowCopies},
+    merge::{MergedPages, RowCopies, result_if_copies_agree},
 };
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
-    message::range::{RangeKind, RangePage, ReadRange},
+    message::range::{PAGE_BYTES, RangeKind, RangePage, ReadRange},
     model::{
         key::successor,
         quorum::{Nodes, Quorum, Threshold},
@@ -35,7 +38,7 @@ use crate::{
         resend::Resend,
     },
     serve::{
-        KEYS_PAGE_MAX, to_client_version,
+        KEYS_PAGE_MAX, strong, to_client_version,
         validate::{check_not_dropped, invalid},
     },
     storage::{
@@ -85,7 +88,11 @@ pub(crate) struct ListingOp {
     /// The distinct read quorums of those partitions.
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
+    /// True once this round has asked all owners. Any quorum of them then ends it.
+    has_asked_all: bool,
     found: Vec<KeyItem>,
+    /// The bytes of the items in `found`, in a listing with values.
+    found_bytes: usize,
     /// How many deleted and expired keys the page has passed.
     dead: usize,
     /// After this instant, the page is returned even if it is not full.
@@ -118,7 +125,9 @@ impl ListingOp {
             last: 0,
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
+            has_asked_all: false,
             found: Vec::new(),
+            found_bytes: 0,
             dead: 0,
             soft_deadline: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
@@ -147,20 +156,77 @@ impl ListingOp {
             }
             owners.extend(quorum.voters());
             self.quorums.insert(quorum);
-            self.last = *partitions.tokens(partition).end();
+            self.last = self.last_token().min(*partitions.tokens(partition).end());
+            if self.last == self.last_token() {
+                break;
+            }
         }
-        let kind = RangeKind::Keys {
-            bucket: self.bucket.id,
-            prefix: self.request.prefix.clone(),
+        self.pages.restart();
+        self.has_asked_all = false;
+        let pause = cx.limits.replica_limit_max;
+        if self.request.values {
+            self.ask_quorums(cx);
+            self.pages
+                .set_timer(cx, Resend::new(pause / 4).with_max_pause(pause));
+        } else {
+            self.ask_remaining_owners(cx);
+            self.pages.set_timer(cx, Resend::every(pause));
+        }
+    }
+
+    fn last_token(&self) -> u64 {
+        self.request.last_token.unwrap_or(u64::MAX)
+    }
+
+    /// Returns this round's request. Only a source sends values, if the client wants any.
+    fn rows_request(&self, is_source: bool) -> ReadRange {
+        let bucket = self.bucket.id;
+        let prefix = self.request.prefix.clone();
+        let kind = if self.request.values {
+            RangeKind::Records {
+                bucket,
+                prefix,
+                values: is_source,
+            }
+        } else {
+            RangeKind::Keys { bucket, prefix }
         };
         let keys = StoreRange::through_token(successor(&self.position.store_key()), self.last);
         // More dead keys are likely to follow those so far, so the rounds grow with them.
-        let limit = self.request.limit as usize + self.dead;
-        self.pages.restart();
-        self.pages
-            .ask_all(cx, owners, &ReadRange::new(kind, keys, limit));
-        self.pages
-            .set_timer(cx, Resend::every(cx.limits.replica_limit_max));
+        ReadRange::new(kind, keys, self.request.limit as usize + self.dead)
+    }
+
+    /// Asks just enough owners for each quorum, one of them as the source of its values.
+    fn ask_quorums(&mut self, cx: &mut Cx<'_>) {
+        let mut asked = BTreeSet::new();
+        let mut sources = BTreeSet::new();
+        for quorum in &self.quorums {
+            let mut owners = cx.reachable_by_latency(&quorum.voters().collect::<Nodes>());
+            owners.sort_by_key(|node| (!sources.contains(node), !asked.contains(node)));
+            sources.extend(owners.first().copied());
+            asked.extend(quorum.first_enough(owners));
+        }
+        for node in asked {
+            let request = self.rows_request(sources.contains(&node));
+            self.pages.ask(cx, node, request);
+        }
+    }
+
+    /// Asks all owners that this round has not asked. Each may have to stand in for a source.
+    fn ask_remaining_owners(&mut self, cx: &mut Cx<'_>) {
+        let owners = self.quorums.iter().flat_map(Quorum::voters);
+        let owners: BTreeSet<NodeId> = owners.filter(|node| !self.pages.is_asked(*node)).collect();
+        let request = self.rows_request(true);
+        self.pages.ask_all(cx, owners, &request);
+        self.has_asked_all = true;
+    }
+
+    fn is_round_over(&self) -> bool {
+        (self.has_asked_all || self.pages.is_complete())
+            && self
+                .quorums
+                .iter()
+                .all(|quorum| self.pages.meets_quorum(quorum))
     }
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
@@ -174,8 +240,13 @@ impl ListingOp {
             let Some(key) = RecordKey::parse(store_key) else {
                 continue;
             };
-            self.list_key_if_live(cx, key, copies, &pages);
+            if self.request.values {
+                self.list_with_values(cx, key, copies, &pages);
+            } else {
+                self.list_key_if_live(cx, key, copies, &pages);
+            }
             if self.found.len() >= self.request.limit as usize
+                || self.found_bytes >= PAGE_BYTES
                 || self.dead >= cx.limits.query_records_max
             {
                 return self.reply_with_page(cx, Some(self.cursor(cx)));
@@ -187,11 +258,13 @@ impl ListingOp {
                 let message = "a replica has sent a damaged page; list again from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.last == u64::MAX => return self.reply_with_page(cx, None),
+            None if self.last == self.last_token() => return self.reply_with_page(cx, None),
             None => RecordKey::new(self.last + 1, self.bucket.id, Bytes::new()),
         };
-        // Otherwise a bucket with few keys in many partitions could time out on every attempt.
-        if self.soft_deadline <= cx.now.mono {
+        // The records of each round count as the request's memory until the reply.
+        let holds_records = self.request.values && pages.values().any(|page| !page.rows.is_empty());
+        // Without the deadline, a bucket with few keys in many partitions could time out on every attempt.
+        if holds_records || self.soft_deadline <= cx.now.mono {
             return self.reply_with_page(cx, Some(self.cursor(cx)));
         }
         self.begin_round(cx);
@@ -230,11 +303,73 @@ impl ListingOp {
             let digest = is_sure.then(|| {
                 listed_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
             });
-            self.found.push(KeyItem { key, sort, digest });
+            self.found.push(KeyItem {
+                key,
+                sort,
+                digest,
+                found: None,
+            });
         } else {
             self.dead += 1;
         }
         self.position = key;
+    }
+
+    /// Passes a key, and lists it unless its owners agree that it has no value.
+    fn list_with_values(
+        &mut self,
+        cx: &Cx<'_>,
+        record: RecordKey,
+        copies: &RowCopies<'_>,
+        pages: &BTreeMap<NodeId, RangePage>,
+    ) {
+        let quorum = self.quorum(
+            cx,
+            cx.cluster.ring.partitions().of(Token::new(record.token)),
+        );
+        // A copy on another node is left over from an earlier ring.
+        let copies = copies.iter().filter(|(node, _)| quorum.has_voter(*node));
+        let copies: Vec<_> = copies.copied().collect();
+        let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
+        let is_everywhere = !quorum
+            .missing(has_copy)
+            .any(|node| pages.contains_key(&node));
+        let is_strong = self.bucket.rules().uses_consensus();
+        let is_decided = !is_strong || strong::paxos_quorum(cx, &record).is_met(has_copy);
+        let got = (is_everywhere && is_decided)
+            .then(|| result_if_copies_agree(cx, &self.bucket, &record, &copies))
+            .flatten();
+        let (key, sort) = record.parts();
+        self.position = record;
+        if copies.is_empty() || got.as_ref().is_some_and(|got| got.siblings.is_empty()) {
+            self.dead += 1;
+            return;
+        }
+        let is_damaged = |node| {
+            copies
+                .iter()
+                .any(|(holder, row)| *holder == node && row.is_suspect)
+        };
+        let digest = match &got {
+            Some(got) => Some(listed_digest(&got.siblings)),
+            None => quorum
+                .is_met(|node| pages.contains_key(&node) && !is_damaged(node))
+                .then_some(0),
+        };
+        let found = got.map(|got| FoundItem {
+            siblings: got.siblings,
+            context: got.context.unwrap_or_default(),
+            version: got.version,
+            ..FoundItem::default()
+        });
+        let item = KeyItem {
+            key,
+            sort,
+            digest,
+            found,
+        };
+        self.found_bytes += item.bytes();
+        self.found.push(item);
     }
 
     fn cursor(&self, cx: &Cx<'_>) -> Bytes {
@@ -243,7 +378,18 @@ impl ListingOp {
 
     fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
         let items = std::mem::take(&mut self.found);
-        cx.finish(self.origin, Response::Keys(KeysReply { items, cursor }))
+        let share = self
+            .request
+            .background
+            .then(|| cx.governor.grant_share_to_peer());
+        cx.finish(
+            self.origin,
+            Response::Keys(KeysReply {
+                items,
+                cursor,
+                share,
+            }),
+        )
     }
 
     fn can_succeed(&self, cx: &Cx<'_>) -> bool {
@@ -252,11 +398,17 @@ impl ListingOp {
     }
 
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
+        let has_answered = |node| self.pages.has_answered(node);
+        let silent = self
+            .quorums
+            .iter()
+            .flat_map(|quorum| quorum.missing(has_answered));
+        let silent: BTreeSet<NodeId> = silent.collect();
         let message = format!(
             "too few replicas of bucket {:?} answered in time, r={} needed (no usable answer from {})",
             self.bucket.info.name,
             self.request.r.unwrap_or(self.bucket.info.r),
-            cx.cluster.names(self.pages.pending()).join(", "),
+            cx.cluster.names(silent).join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
@@ -265,26 +417,34 @@ impl ListingOp {
 impl Operation for ListingOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => {
-                // A node that refuses counts as silent, and is asked again.
-                if let Some((node, Ok(page))) = self.pages.accept(cx, reply) {
-                    self.pages.record(node, page);
-                    if self
-                        .quorums
-                        .iter()
-                        .all(|quorum| self.pages.meets_quorum(quorum))
+            Input::Reply(reply) => match self.pages.accept(cx, reply) {
+                Some((node, Ok(page))) => {
+                    if self.request.values
+                        && let Err(error) = cx.reserve_memory(&mut self.origin, page.bytes())
                     {
-                        return self.end_round(cx);
+                        return cx.fail(self.origin, error);
                     }
+                    self.pages.record(node, page);
+                }
+                // A node that refuses counts as silent, and is asked again.
+                Some((_, Err(_))) => self.ask_remaining_owners(cx),
+                None => {}
+            },
+            Input::Timeout if self.can_succeed(cx) => {
+                if self.pages.back_off_if_due(cx) {
+                    self.pages.resend(cx);
+                    self.ask_remaining_owners(cx);
                 }
             }
-            Input::Timeout if self.can_succeed(cx) => self.pages.resend_if_due(cx),
             Input::Timeout => return cx.fail(self.origin, self.no_quorum_error(cx)),
             Input::Replan => match check_not_dropped(cx, self.bucket.id) {
                 Ok(()) => self.begin_round(cx),
                 Err(error) => return cx.fail(self.origin, error),
             },
             Input::Notice(_) | Input::Cancel | Input::Refresh => {}
+        }
+        if self.is_round_over() {
+            return self.end_round(cx);
         }
         self.wait()
     }

@@ -5,10 +5,14 @@
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
+use quorate_wire::GetReply;
 
 use crate::{
+    cluster::buckets::Bucket,
     message::range::{RangePage, Row},
-    storage::scan::ScanOrder,
+    runtime::context::Cx,
+    serve::{get::plain, strong},
+    storage::{RecordKey, format, scan::ScanOrder},
 };
 
 /// The rows that nodes have sent for one store key.
@@ -47,4 +51,30 @@ impl<'a> MergedPages<'a> {
         let copies = self.rows.chunk_by(|(_, a), (_, b)| a.key == b.key);
         copies.map(|copies| (&copies[0].1.key, copies))
     }
+}
+
+/// Returns what a get would answer, if the copies of a record prove it.
+pub(super) fn result_if_copies_agree(
+    cx: &Cx<'_>,
+    bucket: &Bucket,
+    key: &RecordKey,
+    copies: &RowCopies<'_>,
+) -> Option<GetReply> {
+    let (_, first) = copies.first()?;
+    let digest = first.digest?;
+    if copies.iter().any(|(_, row)| row.digest != Some(digest)) {
+        return None;
+    }
+    if first.is_deleted {
+        return Some(GetReply::default());
+    }
+    let (_, full) = copies.iter().find(|(_, row)| !row.record.is_empty())?;
+    let state = format::decode(key, &full.record).ok()?.version_set;
+    if !bucket.rules().uses_consensus() {
+        return plain::to_get_reply(cx, key, &state).ok();
+    }
+    // The owners must agree on the end of a strong value before anybody sees it.
+    let now_ms = cx.time_for_expiry(&state)?;
+    let is_current = state.expires_at_ms().is_none_or(|at| now_ms < at);
+    is_current.then(|| strong::to_get_reply(cx, key, &state, 0, 0))
 }

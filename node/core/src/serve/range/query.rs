@@ -18,7 +18,7 @@ use quorate_wire::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    merge::{MergedPages, RowCopies},
+    merge::{MergedPages, result_if_copies_agree},
     plan::{Plan, RowSource, Verdict},
 };
 use crate::{
@@ -38,11 +38,8 @@ use crate::{
         operation::{Flow, Input, Operation, Tags, cancelled_error},
         resend::Resend,
     },
-    serve::{
-        get::{self, plain},
-        strong,
-    },
-    storage::{RecordKey, format, index},
+    serve::{get, strong},
+    storage::{RecordKey, index},
 };
 
 /// The most gets that one query runs at once.
@@ -315,7 +312,7 @@ impl QueryOp {
             if !holders.is_empty() {
                 let is_everywhere = copies.len() == pages.len();
                 let got = is_everywhere
-                    .then(|| self.result_if_copies_agree(cx, &record, copies))
+                    .then(|| result_if_copies_agree(cx, &self.plan.bucket, &record, copies))
                     .flatten();
                 self.candidates.push_back(Candidate {
                     store_key: store_key.clone(),
@@ -326,32 +323,6 @@ impl QueryOp {
             }
         }
         self.stop = merged.stop;
-    }
-
-    /// Returns what a get would answer, if the copies of an item prove it.
-    fn result_if_copies_agree(
-        &self,
-        cx: &Cx<'_>,
-        key: &RecordKey,
-        copies: &RowCopies<'_>,
-    ) -> Option<GetReply> {
-        let (_, first) = copies.first()?;
-        let digest = first.digest?;
-        if copies.iter().any(|(_, row)| row.digest != Some(digest)) {
-            return None;
-        }
-        if first.is_deleted {
-            return Some(GetReply::default());
-        }
-        let (_, full) = copies.iter().find(|(_, row)| !row.record.is_empty())?;
-        let state = format::decode(key, &full.record).ok()?.version_set;
-        if !self.plan.bucket.rules().uses_consensus() {
-            return plain::to_get_reply(cx, key, &state).ok();
-        }
-        // The owners must agree on the end of a strong value before anybody sees it.
-        let now_ms = cx.time_for_expiry(&state)?;
-        let is_current = state.expires_at_ms().is_none_or(|at| now_ms < at);
-        is_current.then(|| strong::to_get_reply(cx, key, &state, 0, 0))
     }
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.

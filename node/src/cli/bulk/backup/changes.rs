@@ -111,7 +111,15 @@ pub(super) fn listing<'a>(
                 chain.newest().seed,
                 &RecordKey::new(token.get(), id, stored),
             );
-            (KeyItem { key, sort, digest }, cursor)
+            (
+                KeyItem {
+                    key,
+                    sort,
+                    digest,
+                    found: None,
+                },
+                cursor,
+            )
         },
     )
 }

@@ -26,6 +26,8 @@ use super::{
 };
 use crate::cli::{
     bulk::{
+        batcher::{Batchers, KEYS_IN_PROGRESS},
+        checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
         record::{
             BulkRecord, ConflictPolicy, RecordResult, RecordWriter, RestoreStart, check_limits,
@@ -40,8 +42,7 @@ use crate::cli::{
     },
 };
 
-/// Limits of the concurrent writes: the number of keys, and the bytes of their values.
-const WRITES: usize = 128;
+/// The most bytes of keys and values that are being written.
 const BYTES: u64 = 64 << 20;
 /// The maximum number of keys that are listed because they could not be written.
 const FAILURES_SHOWN: usize = 10;
@@ -127,15 +128,22 @@ impl RestoreArgs {
         let mut sum = BackupTotals::default();
         let mut rows = Vec::new();
         let mut ended = Ok(());
+        let mut checkpoints = Vec::new();
         for goal in &goals {
-            let apply = self.apply(client, retry_for, start, goal).await;
-            let restored = match apply {
-                Ok(apply) => tokio::select! {
-                    biased;
-                    counts = Self::restore(&chain, goal, apply, start, &tally, &mut sum) => counts,
-                    failure = self.stuck(client, &tally, keys), if retry_for.is_none() => Err(failure),
-                },
-                Err(failure) => Err(failure),
+            let input = self.input_name(&chain, goal.part);
+            let restoring = async {
+                let apply = self.apply(client, retry_for, start, goal).await?;
+                let checkpoint = Arc::new(match apply.as_ref().filter(|_| !self.dry_run) {
+                    Some(apply) => Checkpoint::open(client, &apply.bucket, Some(&input)).await,
+                    None => Checkpoint::default(),
+                });
+                checkpoints.push(checkpoint.clone());
+                Self::restore(&chain, goal, apply, start, &checkpoint, &tally, &mut sum).await
+            };
+            let restored = tokio::select! {
+                biased;
+                counts = restoring => counts,
+                failure = Self::stuck(client, &tally, keys), if retry_for.is_none() => Err(failure),
             };
             match restored {
                 Ok(counts) => rows.push((goal.name, counts)),
@@ -147,7 +155,21 @@ impl RestoreArgs {
         }
         progress.end().await;
         ended?;
+        Checkpoint::finish(checkpoints.iter().map(Arc::as_ref));
         self.report(&sum, &rows, began, out)
+    }
+
+    /// Names what this command writes of a bucket, for its checkpoint.
+    fn input_name(&self, chain: &BackupChain, part: &BucketBackup) -> String {
+        format!(
+            "{:?}",
+            (
+                &chain.newest().id,
+                &part.settings.name,
+                self.merge,
+                self.replace
+            )
+        )
     }
 
     /// Returns advice on how to finish an incomplete restore.
@@ -158,8 +180,9 @@ impl RestoreArgs {
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
-    async fn stuck(&self, client: &Client, tally: &BulkTally, keys: u64) -> Failure {
-        let mut failure = stuck_on_full_disks(client, tally, &self.resume()).await;
+    async fn stuck(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
+        let advice = "repeat this command. Until then, some keys may lack siblings";
+        let mut failure = stuck_on_full_disks(client, tally, advice).await;
         let done = tally.done_count();
         failure.message = format!("{failure}; {done} of {keys} keys were done before");
         failure
@@ -198,7 +221,7 @@ impl RestoreArgs {
             let bucket = existing.iter().find(|bucket| bucket.name == *name);
             let replicas = Replicas::choose(&part.settings, &ring, &existing);
             if let Some(bucket) = bucket {
-                self.check(client, part, bucket).await?;
+                self.check(client, chain, part, bucket).await?;
             } else if let Some(instead) = &replicas.instead {
                 note(&format!(
                     "bucket {name} gets {instead}; for other replicas, create it first"
@@ -222,6 +245,7 @@ impl RestoreArgs {
     async fn check(
         &self,
         client: &Client,
+        chain: &BackupChain,
         part: &BucketBackup,
         bucket: &BucketInfo,
     ) -> Result<(), Failure> {
@@ -240,6 +264,9 @@ impl RestoreArgs {
             )));
         }
         if self.merge || self.replace {
+            return Ok(());
+        }
+        if Checkpoint::is_interrupted(client, bucket, &self.input_name(chain, part)).await {
             return Ok(());
         }
         let mut keys = client.bucket(name.as_str()).keys().limit(1).stream();
@@ -331,6 +358,7 @@ impl RestoreArgs {
         };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
+            batchers: Batchers::start(&bucket),
             bucket,
             policy,
             began,
@@ -344,6 +372,7 @@ impl RestoreArgs {
         goal: &Destination<'_>,
         apply: Option<Arc<RecordWriter>>,
         start: Option<RestoreStart>,
+        checkpoint: &Arc<Checkpoint>,
         tally: &Arc<BulkTally>,
         sum: &mut BackupTotals,
     ) -> Result<RestoreCounts, Failure> {
@@ -357,13 +386,18 @@ impl RestoreArgs {
         let damage = RefCell::new(BackupDamage::default());
         let mut writes = JoinSet::new();
         let mut bytes = 0;
-        for ((_, key), found) in chain.records(&settings.name, &damage) {
+        for (number, ((_, key), found)) in (1..).zip(chain.records(&settings.name, &damage)) {
+            // The numbers of the records after a damaged one may differ in the next run.
+            if damage.borrow().is_found() {
+                checkpoint.left_out(number, None);
+            }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
+                    checkpoint.left_out(number, None);
                     sum.count_damaged(&settings.name, key);
                     continue;
                 }
@@ -377,15 +411,36 @@ impl RestoreArgs {
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
+            checkpoint.confirm(&apply.client, goal.name, &key).await;
+            if !checkpoint.begin(number) && !damage.borrow().is_found() {
+                let has_expired = record.has_expired(tools::time_ms(&apply.client));
+                let outcome = if has_expired {
+                    RecordResult::Expired
+                } else {
+                    RecordResult::Same
+                };
+                counts.take(Ok((record, Ok(outcome))), sum)?;
+                tally.done(1);
+                // The connections and the progress display need this thread too.
+                tokio::task::coop::consume_budget().await;
+                continue;
+            }
             bytes += record.bytes();
+            let checkpoint = checkpoint.clone();
             let apply = apply.clone();
             let tally = tally.clone();
             writes.spawn(async move {
                 let outcome = apply.run(&record, &tally).await;
+                match &outcome {
+                    Ok(RecordResult::Kept) | Err(_) => {
+                        checkpoint.left_out(number, outcome.as_ref().err())
+                    }
+                    Ok(_) => checkpoint.written(number),
+                }
                 tally.done(1);
                 (record, outcome)
             });
-            while (writes.len() >= WRITES || bytes >= BYTES)
+            while (writes.len() >= usize::from(KEYS_IN_PROGRESS) || bytes >= BYTES)
                 && let Some(written) = writes.join_next().await
             {
                 bytes -= counts.take(written, sum)?;

@@ -117,9 +117,12 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         self.part().read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
         for (key, outline) in page.outlines {
-            let position = self.position(key.clone());
-            self.delete_before(Some(&position))?;
-            let known = self.earlier.next_if(|(there, _)| *there == position);
+            let mut known = None;
+            if self.earlier.peek().is_some() {
+                let position = self.position(key.clone());
+                self.delete_before(Some(&position))?;
+                known = self.earlier.next_if(|(there, _)| *there == position);
+            }
             if let Some(record) = records.next_if(|record| record.key == key) {
                 let line = record.to_line();
                 let hash = xxh3_64(&line);

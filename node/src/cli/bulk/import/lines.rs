@@ -12,7 +12,7 @@
 
 use std::{
     collections::BTreeSet,
-    io::{self, BufRead, BufReader},
+    io::{self, BufRead, BufReader, Read},
     path::Path,
     sync::{
         Arc,
@@ -32,9 +32,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::cli::{bulk::record::BulkRecord, failure::Failure};
 
 /// The number of lines that are read ahead.
-const QUEUE: usize = 64;
-/// A line with more bytes than this is queued only once the read-ahead queue is empty, to bound memory.
-const LONG_BYTES: usize = 8 << 20;
+const QUEUE: usize = 1_024;
+/// The bytes that are read ahead, besides one line.
+const QUEUE_BYTES: usize = 4 << 20;
+/// The most that is read for one row of a table. A quote that is never closed would take the whole file.
+const ROW_BYTES_MAX: usize = 5 << 20;
 /// The bytes with which some editors begin UTF-8 files.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Empty lines that are appended to csv input, to detect a quote that is never closed. The parser
@@ -90,6 +92,11 @@ pub(crate) struct ImportLine {
 }
 
 impl ImportLine {
+    /// Returns about how much memory the line takes, in KiB.
+    pub(crate) fn kib(&self) -> u32 {
+        u32::try_from(1 + (self.key.bytes() + self.value.len()) / 1024).unwrap_or(u32::MAX)
+    }
+
     /// Returns a hash of the key and the sort key.
     pub(crate) fn key_hash(&self) -> u64 {
         xxh3_64_with_seed(&self.key.sort, xxh3_64(&self.key.key))
@@ -121,6 +128,48 @@ pub(crate) struct LineReader {
 /// A line, a line that is invalid, or the error that ended the input.
 pub(crate) type LineResult = Result<Result<ImportLine, BadLine>, Failure>;
 
+/// The reading thread's end of the queue of lines.
+pub(super) struct LineSender {
+    queue: mpsc::Sender<LineResult>,
+    /// The bytes that were sent since the queue was last seen empty.
+    bytes: usize,
+}
+
+impl LineSender {
+    pub(super) fn channel() -> (Self, mpsc::Receiver<LineResult>) {
+        let (queue, lines) = mpsc::channel(QUEUE);
+        (Self { queue, bytes: 0 }, lines)
+    }
+
+    /// Queues a line, and blocks until there is room to read another.
+    pub(super) fn send(&mut self, line: LineResult) {
+        self.bytes += match &line {
+            Ok(Ok(line)) => line.key.bytes() + line.value.len(),
+            Ok(Err(bad)) => bad.message.len(),
+            Err(_) => 0,
+        };
+        let _ = self.queue.blocking_send(line);
+        if self.bytes >= QUEUE_BYTES {
+            while self.queue.capacity() < QUEUE && self.is_open() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            self.bytes = 0;
+        }
+    }
+
+    fn send_parsed(&mut self, number: u64, parsed: Result<(Name, Bytes), String>) {
+        self.send(Ok(match parsed {
+            Ok((key, value)) => Ok(ImportLine { number, key, value }),
+            Err(message) => Err(BadLine { number, message }),
+        }));
+    }
+
+    /// False once the import has stopped.
+    pub(super) fn is_open(&self) -> bool {
+        !self.queue.is_closed()
+    }
+}
+
 impl LineReader {
     /// Whether the input is the output of `export`, in which each line holds a key with all its siblings.
     pub(crate) fn has_records(&self) -> bool {
@@ -134,15 +183,15 @@ impl LineReader {
         input: Box<dyn BufRead + Send>,
         read: Arc<AtomicU64>,
     ) -> mpsc::Receiver<LineResult> {
-        let (sender, lines) = mpsc::channel(QUEUE);
+        let (mut sender, lines) = LineSender::channel();
         std::thread::spawn(move || {
             let ended = match self.format {
-                LineFormat::Csv => self.each_row(input, &read, &sender),
-                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &sender),
-                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &sender),
+                LineFormat::Csv => self.each_row(input, &read, &mut sender),
+                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &read, &mut sender),
+                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &read, &mut sender),
             };
             if let Err(error) = ended {
-                let _ = sender.blocking_send(Err(error));
+                sender.send(Err(error));
             }
         });
         lines
@@ -152,10 +201,10 @@ impl LineReader {
         &self,
         mut input: Box<dyn BufRead + Send>,
         read: &AtomicU64,
-        sender: &mpsc::Sender<LineResult>,
+        sender: &mut LineSender,
     ) -> Result<(), Failure> {
         let mut number = 0;
-        loop {
+        while sender.is_open() {
             let mut line = Vec::new();
             let length = read_line(&mut *input, &mut line, self.bytes_max)?;
             if length == 0 {
@@ -169,11 +218,6 @@ impl LineReader {
                 if line.starts_with(BYTE_ORDER_MARK) {
                     line.drain(..BYTE_ORDER_MARK.len());
                 }
-            }
-            // Before queuing a very long line, wait until the queue is empty, so that few such lines
-            // are in memory.
-            while line.len() > LONG_BYTES && sender.capacity() < QUEUE && !sender.is_closed() {
-                std::thread::sleep(Duration::from_millis(1));
             }
             let most = self.bytes_max;
             let parsed = if line.len() > most {
@@ -189,14 +233,9 @@ impl LineReader {
                 }
                 self.parse(line.into())
             };
-            let parsed = match parsed {
-                Ok((key, value)) => Ok(ImportLine { number, key, value }),
-                Err(message) => Err(BadLine { number, message }),
-            };
-            if sender.blocking_send(Ok(parsed)).is_err() {
-                return Ok(());
-            }
+            sender.send_parsed(number, parsed);
         }
+        Ok(())
     }
 
     /// Reads csv, or tsv with named columns. A quoted field of csv may span several lines.
@@ -204,7 +243,7 @@ impl LineReader {
         &self,
         mut input: Box<dyn BufRead + Send>,
         read: &AtomicU64,
-        sender: &mpsc::Sender<LineResult>,
+        sender: &mut LineSender,
     ) -> Result<(), Failure> {
         let first = input.fill_buf()?;
         if is_utf16(&first[..first.len().min(64)]) {
@@ -218,63 +257,59 @@ impl LineReader {
         if self.format == LineFormat::Tsv {
             dialect.delimiter(b'\t').quoting(false);
         }
-        let mut table = dialect.from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
+        let mut table =
+            dialect.from_reader(RowLimit::new(Box::new(input.chain(TABLE_END.as_bytes()))));
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
-        let mut seen = BTreeSet::new();
-        if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
+        if table.get_ref().is_cut {
             return Err(Failure::usage(format!(
-                "the first line names column {name:?} twice; nothing was imported. Rename one of them"
+                "the first line is longer than {ROW_BYTES_MAX} bytes; nothing was imported"
             )));
         }
-        let column = |field: &str| {
-            names
-                .iter()
-                .position(|name| name == field || pointer_to(name) == field)
-                .ok_or_else(|| {
-                    let names: Vec<&str> = names.iter().collect();
-                    Failure::usage(format!(
-                        "there is no column {field:?} among {}",
-                        names.join(", ")
-                    ))
-                })
-        };
+        check_distinct(&names)?;
+        let column = |field: &str| column_of(&names, field);
         let key = column(self.field.as_deref().unwrap_or_default())?;
         let sort = self.sort.as_deref().map(column).transpose()?;
         let numbers = self.numbers.iter().map(|name| column(name));
         let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
-        let mut row = csv::StringRecord::new();
-        loop {
-            let parsed = match table.read_record(&mut row) {
-                Ok(false) => return Ok(()),
-                Ok(true) if row.as_slice().ends_with(TABLE_END) => Err(
-                    "a quote is never closed, so the rest of the file was not imported".to_owned(),
-                ),
-                Ok(true) if row.len() > names.len() => Err(format!(
-                    "the row has {} columns, and the first line names only {}",
-                    row.len(),
-                    names.len()
-                )),
-                Ok(true) => name_in(&names, &row, key, sort)
-                    .and_then(|name| Ok((name, object(&names, &row, &numbers)?))),
-                Err(error) if matches!(error.kind(), csv::ErrorKind::Io(_)) => {
-                    return Err(unread(error));
-                }
-                Err(error) => Err(error.to_string()),
-            };
-            let position = table.position();
-            read.store(position.byte(), Ordering::Relaxed);
-            let number = row
-                .position()
-                .map_or_else(|| position.line(), csv::Position::line);
-            let parsed = match parsed {
-                Ok((key, value)) => Ok(ImportLine { number, key, value }),
-                Err(message) => Err(BadLine { number, message }),
-            };
-            if sender.blocking_send(Ok(parsed)).is_err() {
-                return Ok(());
+        let mut cells = csv::ByteRecord::new();
+        // What earlier parsers have read. A row that is too long ends its parser.
+        let (mut lines_before, mut bytes_before) = (0, 0);
+        while sender.is_open() {
+            table.get_mut().left = ROW_BYTES_MAX;
+            let has_row = table.read_byte_record(&mut cells).map_err(unread)?;
+            let end = table.position().clone();
+            let number = lines_before + cells.position().unwrap_or(&end).line();
+            let is_cut = table.get_ref().is_cut;
+            if cells.as_slice().ends_with(TABLE_END.as_bytes())
+                || is_cut && cells.as_slice().contains(&b'\n')
+            {
+                let message = "a quote is never closed, so the rest of the file was not imported";
+                sender.send_parsed(number, Err(message.to_owned()));
+                break;
+            } else if is_cut {
+                sender.send_parsed(
+                    number,
+                    Err(format!("the row is longer than {ROW_BYTES_MAX} bytes")),
+                );
+                let mut input = table.into_inner().input;
+                lines_before += end.line();
+                bytes_before += end.byte() + read_line(&mut *input, &mut Vec::new(), 0)?;
+                table = dialect.has_headers(false).from_reader(RowLimit::new(input));
+            } else if has_row {
+                read.store(bytes_before + end.byte(), Ordering::Relaxed);
+                let parsed = text_row(&names, &cells).and_then(|row| {
+                    Ok((
+                        name_in(&names, &row, key, sort)?,
+                        object(&names, &row, &numbers)?,
+                    ))
+                });
+                sender.send_parsed(number, parsed);
+            } else {
+                break;
             }
         }
+        Ok(())
     }
 
     /// Checks the encoding by the first line, and refuses the file before anything is stored.
@@ -360,6 +395,74 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
         )),
         _ => Err(format!("field {field:?} is neither text nor a number")),
     }
+}
+
+/// Ends the input of a csv parser after about `left` more bytes.
+struct RowLimit {
+    input: Box<dyn BufRead + Send>,
+    left: usize,
+    /// True if the parser has asked for more.
+    is_cut: bool,
+}
+
+impl RowLimit {
+    fn new(input: Box<dyn BufRead + Send>) -> Self {
+        Self {
+            input,
+            left: ROW_BYTES_MAX,
+            is_cut: false,
+        }
+    }
+}
+
+impl Read for RowLimit {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.is_cut |= self.left == 0;
+        let length = if self.is_cut {
+            0
+        } else {
+            self.input.read(buffer)?
+        };
+        self.left = self.left.saturating_sub(length);
+        Ok(length)
+    }
+}
+
+fn check_distinct(names: &csv::StringRecord) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    match names.iter().find(|name| !seen.insert(*name)) {
+        Some(name) => Err(Failure::usage(format!(
+            "the first line names column {name:?} twice; nothing was imported. Rename one of them"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the index of a column, which is given by its name or by a JSON pointer.
+fn column_of(names: &csv::StringRecord, field: &str) -> Result<usize, Failure> {
+    let at = names
+        .iter()
+        .position(|name| name == field || pointer_to(name) == field);
+    at.ok_or_else(|| {
+        let names = names.iter().collect::<Vec<_>>().join(", ");
+        Failure::usage(format!("there is no column {field:?} among {names}"))
+    })
+}
+
+/// Checks that a row is text, and that all its columns have names.
+fn text_row(
+    names: &csv::StringRecord,
+    cells: &csv::ByteRecord,
+) -> Result<csv::StringRecord, String> {
+    if cells.len() > names.len() {
+        return Err(format!(
+            "the row has {} columns, and the first line names only {}",
+            cells.len(),
+            names.len()
+        ));
+    }
+    let texts: Result<_, _> = cells.iter().map(str::from_utf8).collect();
+    texts.map_err(|error| format!("the row is not text: {error}"))
 }
 
 /// Returns the key and the sort key in these columns of a row.
@@ -547,6 +650,20 @@ mod tests {
         for cell in ["NaN", "-inf", "1,5", "-", ".", "e5", "0-1", "0x10"] {
             assert_eq!(number(cell), None, "{cell}");
         }
+    }
+
+    #[test]
+    fn a_long_row_is_skipped_and_an_open_quote_is_not_read_to_the_end() {
+        let long = "x".repeat(6 << 20);
+        let text = format!("id,n\na,1\nb,{long}\nc,3\nd,\"4\ne,{long}\nf,6\"\ng,7\n");
+        let mut lines =
+            lines(LineFormat::Csv).read(Box::new(io::Cursor::new(text)), Arc::default());
+        let numbers = std::iter::from_fn(|| lines.blocking_recv()).map(|line| {
+            line.unwrap()
+                .map(|line| line.number)
+                .map_err(|bad| bad.number)
+        });
+        assert_eq!(numbers.collect::<Vec<_>>(), [Ok(2), Err(3), Ok(4), Err(5)]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     left_out::{LeftOut, Omission},
-    lines::{ImportLine, LineResult, unzipped},
+    lines::{ImportLine, LineResult, LineSender, unzipped},
 };
 use crate::cli::{
     bulk::{
@@ -25,9 +25,6 @@ use crate::cli::{
     failure::Failure,
     terminal::output::note,
 };
-
-/// The number of lines that are read ahead. Each may have megabytes.
-const QUEUE: usize = 8;
 
 /// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
 #[derive(Clone)]
@@ -111,7 +108,7 @@ impl SnapshotFile {
         mpsc::Receiver<LineResult>,
         impl Future<Output = Result<LeftOut, Failure>> + use<>,
     ) {
-        let (sender, lines) = mpsc::channel(QUEUE);
+        let (mut sender, lines) = LineSender::channel();
         let is_sorted = bucket.sorted;
         let value_bytes_max = bucket.value_bytes_max as usize;
         let target = move || Target {
@@ -121,10 +118,11 @@ impl SnapshotFile {
             now_ms: start.now_ms(),
         };
         let left_out = in_thread(move || {
-            self.send_lines(target, &sender).unwrap_or_else(|failure| {
-                let _ = sender.blocking_send(Err(failure));
-                LeftOut::default()
-            })
+            self.send_lines(target, &mut sender)
+                .unwrap_or_else(|failure| {
+                    sender.send(Err(failure));
+                    LeftOut::default()
+                })
         });
         (lines, left_out)
     }
@@ -132,12 +130,12 @@ impl SnapshotFile {
     fn send_lines(
         &self,
         target: impl Fn() -> Target,
-        sender: &mpsc::Sender<LineResult>,
+        sender: &mut LineSender,
     ) -> Result<LeftOut, Failure> {
         let mut reader = self.reader()?;
         let mut left_out = LeftOut::default();
         let mut number = 0;
-        while !sender.is_closed()
+        while sender.is_open()
             && let Some(entry) = reader.next_entry().map_err(unreadable)?
         {
             match entry {
@@ -146,7 +144,7 @@ impl SnapshotFile {
                 SnapshotEntry::Key(key) => {
                     let converted = target().convert(&mut reader, &key, |record| {
                         number += 1;
-                        let _ = sender.blocking_send(Ok(Ok(line(number, record))));
+                        sender.send(Ok(Ok(line(number, record))));
                     });
                     if let Some(obstacle) = converted.map_err(unreadable)? {
                         left_out.add(Omission::Key(obstacle), &key.name);

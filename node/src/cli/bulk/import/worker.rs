@@ -1,4 +1,5 @@
 //! An import worker: writes the lines for its share of the keys to the bucket, one after the other.
+//! The requests of all workers share batches.
 //!
 //! The first write of a line requires that the key has no live value, and uses the line's own
 //! operation id. In a new import that suffices; in a repeated one, the node recognises the id and
@@ -9,19 +10,17 @@
 //! In a bucket with a time to live, each import uses new operation ids: a write that the node
 //! recognises as a repeat would not renew the value.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Context, OpId, Put, tools};
+use quorate_client::{Client, Context, OpId, Put};
 use quorate_wire::{BucketInfo, ErrorCode, Mode, Name};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{count::count_in, lines::ImportLine};
 use crate::cli::{
     bulk::{
+        batcher::Batchers,
+        checkpoint::Checkpoint,
         record::{BulkRecord, ConflictPolicy, CounterExpiry, RecordResult, RecordWriter},
         retry::Attempts,
         tally::BulkTally,
@@ -30,13 +29,15 @@ use crate::cli::{
     terminal::quoting::show_name,
 };
 
-/// The maximum number of input lines that a worker postpones to the end of the import. It postpones
-/// lines that an earlier import wrote and that were overwritten since.
-const LATER_MAX: usize = 256;
+/// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
+/// import wrote and that were overwritten since.
+const POSTPONED_KIB: usize = 16 << 10;
 
 /// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
     pub(super) line: ImportLine,
+    /// True if an earlier line is known to have the same key.
+    pub(super) repeats_key: bool,
     pub(super) _room: OwnedSemaphorePermit,
 }
 
@@ -61,6 +62,7 @@ pub(super) enum LineSource {
     Snapshot,
 }
 
+/// What all workers of an import share.
 pub(super) struct ImportWorker {
     source: LineSource,
     client: Client,
@@ -75,10 +77,9 @@ pub(super) struct ImportWorker {
     key_fields: Vec<String>,
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
-    /// How many input lines each key has had so far, indexed by the key's hash. A hash collision
-    /// costs only an extra read.
-    seen: HashMap<u64, u32>,
-    later: BTreeMap<Name, (ImportLine, u32)>,
+    batchers: Batchers,
+    pub(super) checkpoint: Checkpoint,
+    postponed_room: Semaphore,
 }
 
 impl ImportWorker {
@@ -89,10 +90,13 @@ impl ImportWorker {
         key_fields: Vec<String>,
         retry_for: Option<Duration>,
         tally: Arc<BulkTally>,
+        checkpoint: Checkpoint,
     ) -> Self {
+        let batchers = Batchers::start(bucket);
         let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
         let apply = writes_records.then(|| RecordWriter {
             client: client.clone(),
+            batchers: batchers.clone(),
             bucket: bucket.clone(),
             policy: ConflictPolicy::Replace,
             began: None,
@@ -112,53 +116,58 @@ impl ImportWorker {
             key_fields,
             retry_for,
             tally,
-            seen: HashMap::new(),
-            later: BTreeMap::new(),
+            batchers,
+            checkpoint,
+            postponed_room: Semaphore::new(POSTPONED_KIB),
         }
     }
 
     /// Writes all queued lines to the bucket. Stops early only at an error that would affect every line.
-    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedLine>) -> Result<(), Failure> {
-        while let Some(QueuedLine { line, _room }) = jobs.recv().await {
-            let nth = self.count(&line);
-            if self.later.remove(&line.key).is_some() {
-                // An earlier line for this key was postponed to the end of the import. This line
-                // supersedes it, so count it as done.
-                self.tally.done(1);
+    pub(super) async fn run(
+        self: Arc<Self>,
+        mut jobs: mpsc::Receiver<QueuedLine>,
+    ) -> Result<(), Failure> {
+        let mut postponed: BTreeMap<Name, (ImportLine, _)> = BTreeMap::new();
+        while let Some(QueuedLine {
+            line,
+            repeats_key,
+            _room,
+        }) = jobs.recv().await
+        {
+            if let Some((superseded, _)) = postponed.remove(&line.key) {
+                self.record_result(&superseded, Ok(()))?;
             }
-            let result = self.write(&line, nth).await;
-            if nth > 0 && result.is_ok() {
+            let written = self.write(&line, repeats_key).await;
+            if matches!(written, Ok(FirstWrite::Before))
+                && let Ok(room) = self.postponed_room.try_acquire_many(line.kib())
+            {
+                postponed.insert(line.key.clone(), (line, room));
+                continue;
+            }
+            let result = match written {
+                Ok(FirstWrite::Yes) => Ok(()),
+                Ok(FirstWrite::Before | FirstWrite::Taken) => self.replace(&line).await,
+                Err(failure) => Err(failure),
+            };
+            if repeats_key && result.is_ok() {
                 self.tally.replaced();
             }
             self.record_result(&line, result)?;
         }
-        for (_, (line, nth)) in std::mem::take(&mut self.later) {
-            let result = self.replace(&line, nth).await;
-            self.record_result(&line, result.map(|()| true))?;
+        while let Some((_, (line, _))) = postponed.pop_first() {
+            let result = self.replace(&line).await;
+            self.record_result(&line, result)?;
         }
         Ok(())
     }
 
-    /// Returns the number of earlier lines with the same key, and counts this one.
-    fn count(&mut self, line: &ImportLine) -> u32 {
-        if self.source == LineSource::Snapshot {
-            return 0;
-        }
-        let times = self.seen.entry(line.key_hash()).or_default();
-        *times += 1;
-        *times - 1
-    }
-
-    /// Counts an input line as imported or failed. `Ok(false)` means that it was postponed to the end
-    /// of the import.
-    fn record_result(
-        &self,
-        line: &ImportLine,
-        result: Result<bool, Failure>,
-    ) -> Result<(), Failure> {
+    /// Counts an input line as imported or failed.
+    fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
-            Ok(true) => self.tally.done(1),
-            Ok(false) => {}
+            Ok(()) => {
+                self.tally.done(1);
+                self.checkpoint.written(line.number);
+            }
             Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
@@ -167,14 +176,15 @@ impl ImportWorker {
                     failure.message = format!("key {}: {failure}", show_name(&line.key));
                 }
                 self.tally.failed(line.number, &failure);
+                self.checkpoint.left_out(line.number, Some(&failure));
             }
         }
         Ok(())
     }
 
-    async fn write(&mut self, line: &ImportLine, nth: u32) -> Result<bool, Failure> {
+    async fn write(&self, line: &ImportLine, repeats_key: bool) -> Result<FirstWrite, Failure> {
         if let (Some(apply), LineSource::Values) = (&self.apply, self.source) {
-            return self.set_counter(apply, line).await.map(|_| true);
+            return self.set_counter(apply, line).await.map(|_| FirstWrite::Yes);
         }
         if let Some(apply) = &self.apply {
             let record = BulkRecord::parse(&line.value).map_err(Failure::usage)?;
@@ -184,19 +194,12 @@ impl ImportWorker {
             ) {
                 self.tally.expired();
             }
-            return Ok(true);
+            return Ok(FirstWrite::Yes);
         }
-        if nth == 0 {
-            match self.write_first(line).await? {
-                FirstWrite::Yes => return Ok(true),
-                FirstWrite::Before if self.later.len() < LATER_MAX => {
-                    self.later.insert(line.key.clone(), (line.clone(), nth));
-                    return Ok(false);
-                }
-                FirstWrite::Before | FirstWrite::Taken => {}
-            }
+        if repeats_key {
+            return Ok(FirstWrite::Taken);
         }
-        self.replace(line, nth).await.map(|()| true)
+        self.write_first(line).await
     }
 
     async fn set_counter(
@@ -228,11 +231,11 @@ impl ImportWorker {
 
     /// Writes a line whose key probably has no value yet.
     async fn write_first(&self, line: &ImportLine) -> Result<FirstWrite, Failure> {
-        let op = operation(&self.scope, line, 0, None);
+        let op = operation(&self.scope, line, None);
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
         loop {
             let put = self.put(line);
-            match tools::write(put.op_id(op).if_absent()).await {
+            match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
                     let ours = written
                         .siblings
@@ -244,38 +247,38 @@ impl ImportWorker {
                         FirstWrite::Before
                     });
                 }
-                Err(error) => {
+                Err(failure) => {
                     if matches!(
-                        error.code(),
+                        failure.code,
                         ErrorCode::Conflict | ErrorCode::TooManySiblings
                     ) {
                         return Ok(FirstWrite::Taken);
                     }
-                    attempts.again(error.into()).await?;
+                    attempts.again(failure).await?;
                 }
             }
         }
     }
 
     /// Replaces all current versions of the key with a line.
-    async fn replace(&self, line: &ImportLine, nth: u32) -> Result<(), Failure> {
+    async fn replace(&self, line: &ImportLine) -> Result<(), Failure> {
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
         let mut seen = self.read(line, &mut attempts).await?;
         loop {
-            let op = operation(&self.scope, line, nth, seen.as_ref());
+            let op = operation(&self.scope, line, seen.as_ref());
             let put = self.put(line);
-            match put.context(&seen).op_id(op).send().await {
+            match self.batchers.puts.send(put.context(&seen).op_id(op)).await {
                 Ok(_) => return Ok(()),
-                Err(error) => {
+                Err(failure) => {
                     if matches!(
-                        error.code(),
+                        failure.code,
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
                         // Another client has written the key meanwhile, so read it again before the retry.
-                        attempts.pause(error.into()).await?;
+                        attempts.pause(failure).await?;
                         seen = self.read(line, &mut attempts).await?;
                     } else {
-                        attempts.again(error.into()).await?;
+                        attempts.again(failure).await?;
                     }
                 }
             }
@@ -288,30 +291,23 @@ impl ImportWorker {
         attempts: &mut Attempts<'_>,
     ) -> Result<Option<Context>, Failure> {
         loop {
-            match self
-                .client
-                .get(self.bucket.as_str(), &line.key.key)
-                .sort(&line.key.sort)
-                .send()
-                .await
-            {
-                Ok(got) => return Ok(got.context),
-                Err(error) => attempts.again(error.into()).await?,
+            let get = self.client.get(self.bucket.as_str(), &line.key.key);
+            match self.batchers.gets.send(get.sort(&line.key.sort)).await {
+                Ok(got) => return Ok(got.context.map(Context::from_bytes)),
+                Err(failure) => attempts.again(failure).await?,
             }
         }
     }
 }
 
-/// Derives the operation id of a line. `nth` counts the earlier lines with the same key, and
-/// `context` is what the write replaces.
-fn operation(scope: &[u8], line: &ImportLine, nth: u32, context: Option<&Context>) -> OpId {
-    let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 import operation");
+/// Derives the operation id of a line. `context` is what the write replaces.
+fn operation(scope: &[u8], line: &ImportLine, context: Option<&Context>) -> OpId {
+    let mut hasher = blake3::Hasher::new_keyed(b"quorate 2026 import operation id");
     let context = context.map(|context| &context.as_bytes()[..]);
     for part in [scope, &line.key.key, &line.key.sort, &line.value] {
         hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part);
     }
-    hasher.update(&nth.to_le_bytes());
     hasher.update(context.unwrap_or_default());
     let mut id = [0; 16];
     hasher.finalize_xof().fill(&mut id);
@@ -331,19 +327,18 @@ mod tests {
             key: key.into(),
             value: value.into(),
         };
-        let id = operation(b"b", &line("k", "v"), 0, None);
+        let id = operation(b"b", &line("k", "v"), None);
         let again = ImportLine {
             number: 9,
             ..line("k", "v")
         };
-        assert_eq!(operation(b"b", &again, 0, None), id);
+        assert_eq!(operation(b"b", &again, None), id);
         let seen = Context::from_bytes(Bytes::from_static(b"c"));
         for other in [
-            operation(b"c", &line("k", "v"), 0, None),
-            operation(b"b", &line("kv", ""), 0, None),
-            operation(b"b", &line("k", "w"), 0, None),
-            operation(b"b", &line("k", "v"), 1, None),
-            operation(b"b", &line("k", "v"), 0, Some(&seen)),
+            operation(b"c", &line("k", "v"), None),
+            operation(b"b", &line("kv", ""), None),
+            operation(b"b", &line("k", "w"), None),
+            operation(b"b", &line("k", "v"), Some(&seen)),
         ] {
             assert_ne!(other, id);
         }

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::{retry::Attempts, tally::BulkTally},
+    bulk::{batcher::Batchers, retry::Attempts, tally::BulkTally},
     failure::Failure,
 };
 
@@ -117,6 +117,7 @@ fn elapsed_ms(since: Instant) -> u64 {
 #[derive(Clone, Debug)]
 pub(crate) struct RecordWriter {
     pub(crate) client: Client,
+    pub(crate) batchers: Batchers,
     pub(crate) bucket: BucketInfo,
     pub(crate) policy: ConflictPolicy,
     /// When the restore began. Values that clients write after this time are never replaced.
@@ -130,20 +131,19 @@ pub(crate) struct RecordWriter {
 /// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
 /// applies the write once.
 macro_rules! send {
-    ($id:expr, $attempts:expr, $write:expr) => {{
+    ($batcher:expr, $id:expr, $attempts:expr, $write:expr) => {{
         let id = $id;
-        let mut result = tools::first_attempt($write, id).send().await;
+        let mut result = $batcher.send(tools::first_attempt($write, id)).await;
         loop {
             match result {
                 Ok(_) => break Ok(()),
-                Err(error) => {
-                    let failure = Failure::from(error);
+                Err(failure) => {
                     if let Err(failure) = $attempts.again(failure).await {
                         break Err(failure);
                     }
                 }
             }
-            result = $write.again(id).send().await;
+            result = $batcher.send($write.again(id)).await;
         }
     }};
 }
@@ -191,7 +191,7 @@ impl RecordWriter {
             return Ok(RecordResult::Added);
         }
         loop {
-            let got = self.read(record, &mut attempts).await?;
+            let mut got = self.read(record, &mut attempts).await?;
             let (mut missing, others) = compare(&got, &record.siblings);
             missing.retain(|value| !value.has_expired(now_ms));
             let keeps = self.policy == ConflictPolicy::Keep || self.was_written_meanwhile(&got);
@@ -205,7 +205,10 @@ impl RecordWriter {
             if self.dry_run {
                 return Ok(outcome);
             }
-            if others == 0 && !got.siblings.is_empty() {
+            let has_values = !got.siblings.is_empty();
+            // The old values may be large, and thousands of keys wait for their writes.
+            got.siblings.clear();
+            if others == 0 && has_values {
                 self.add(record, missing, &mut attempts).await?;
                 return Ok(outcome);
             }
@@ -294,9 +297,9 @@ impl RecordWriter {
             } else {
                 get.pr(self.bucket.r)
             };
-            match tools::get(get).await {
+            match self.batchers.gets.send(get).await {
                 Ok(got) => return Ok(got),
-                Err(error) => attempts.again(error.into()).await?,
+                Err(failure) => attempts.again(failure).await?,
             }
         }
     }
@@ -309,6 +312,7 @@ impl RecordWriter {
         attempts: &mut Attempts<'_>,
     ) -> Result<bool, Failure> {
         let written = send!(
+            self.batchers.puts,
             self.op_id(record),
             attempts,
             self.put(record, sibling).if_absent()
@@ -341,11 +345,13 @@ impl RecordWriter {
         let key = &record.key;
         settled(match record.siblings.first() {
             Some(first) => send!(
+                self.batchers.puts,
                 self.op_id(record),
                 attempts,
                 after!(self.put(record, first))
             ),
             None => send!(
+                self.batchers.deletes,
                 self.op_id(record),
                 attempts,
                 after!(self.client.delete(bucket, &key.key).sort(&key.sort))
@@ -361,7 +367,12 @@ impl RecordWriter {
         attempts: &mut Attempts<'_>,
     ) -> Result<(), Failure> {
         for sibling in siblings {
-            send!(self.op_id(record), attempts, self.put(record, sibling))?;
+            send!(
+                self.batchers.puts,
+                self.op_id(record),
+                attempts,
+                self.put(record, sibling)
+            )?;
         }
         Ok(())
     }

@@ -1,15 +1,20 @@
 //! Reads a whole bucket, page by page.
+//!
+//! Listings carry the values on which a quorum agrees. Only the other keys are read with gets. An incremental
+//! backup lists without values while few keys have changed.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
-use quorate_client::{Client, Cursor, Error, Keys, tools};
-use quorate_core::model::versions::listed_digest;
+use quorate_client::{Client, Error, Get, tools};
+use quorate_core::{message::BucketId, model::versions::listed_digest};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
-use super::line::BulkRecord;
+use super::{line::BulkRecord, ranges::RangeListing};
 use crate::cli::{
     bulk::{retry::Attempts, tally::BulkTally},
     failure::Failure,
@@ -20,7 +25,11 @@ const RETRY_FOR: Duration = Duration::from_mins(1);
 /// The number of concurrent reads.
 const READS: usize = 128;
 /// The maximum number of keys in a page.
-const KEYS: u64 = 1_000;
+const KEYS: u64 = 500;
+/// The number of token ranges that are listed at once, while the nodes have time.
+const RANGES: usize = 8;
+/// An incremental backup lists values if more than one in this many keys has changed.
+const KEYS_PER_CHANGE: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const BYTES: u64 = 16 << 20;
 /// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
@@ -30,13 +39,13 @@ const SHARE_ALL: u32 = 1_000;
 const SHARE_LEAST: u32 = 200;
 const REST_MAX: Duration = Duration::from_secs(2);
 
-/// All keys of a bucket with their values, in the order of their tokens. While one page is read,
-/// the next one is listed.
+/// All keys of a bucket with their values, in the order of their tokens.
 pub(crate) struct Pages<'a> {
     reader: ValueReader<'a>,
-    /// The request for the next page of the key listing; `None` after the last page.
-    keys: Option<Keys>,
-    next: Option<KeysReply>,
+    /// `None` if the keys are known.
+    listing: Option<RangeListing>,
+    lists_values: bool,
+    is_throttled: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
     most: u32,
     earlier: Box<Earlier<'a>>,
@@ -88,10 +97,11 @@ pub(crate) struct ValuePage {
 impl<'a> Pages<'a> {
     /// Starts after `cursor`, which is empty or comes from an earlier page. Reads wait for `r`
     /// replicas, by default the bucket's r. A read that too few replicas answer is repeated for
-    /// `retry_for`.
+    /// `retry_for`. `seed` is that of the ring.
     pub(crate) fn new(
         client: &'a Client,
-        bucket: &'a str,
+        bucket: &'a BucketInfo,
+        seed: u32,
         r: Option<u8>,
         retry_for: Option<Duration>,
         cursor: Bytes,
@@ -99,23 +109,18 @@ impl<'a> Pages<'a> {
     ) -> Self {
         let reader = ValueReader {
             client,
-            bucket,
+            bucket: &bucket.name,
             r,
             is_paced: false,
             retry_for: retry_for.unwrap_or(RETRY_FOR),
             tally,
         };
-        let keys = client
-            .bucket(bucket)
-            .keys()
-            .after(&Cursor::from_bytes(cursor));
+        let id = BucketId(bucket.id.unwrap_or_default());
         Self {
             reader,
-            keys: Some(match r {
-                Some(r) => keys.r(r),
-                None => keys,
-            }),
-            next: None,
+            listing: Some(RangeListing::new(seed, id, cursor)),
+            lists_values: true,
+            is_throttled: false,
             most: 16,
             earlier: Box::new(|_| None),
             known: None,
@@ -131,12 +136,13 @@ impl<'a> Pages<'a> {
     /// Makes the reader skip the keys whose digest is the same as in `earlier`.
     pub(crate) fn since(mut self, earlier: Box<Earlier<'a>>) -> Self {
         self.earlier = earlier;
+        self.lists_values = false;
         self
     }
 
     /// Takes these keys instead of a listing.
     pub(crate) fn listed(mut self, known: Box<KnownKeys<'a>>) -> Self {
-        self.keys = None;
+        self.listing = None;
         self.known = Some(known);
         self
     }
@@ -149,42 +155,52 @@ impl<'a> Pages<'a> {
         Some(KeysReply {
             items,
             cursor: cursors.pop(),
+            share: None,
         })
+    }
+
+    async fn next_keys(&mut self) -> Result<Option<KeysReply>, Failure> {
+        let Some(listing) = &mut self.listing else {
+            return Ok(self.next_known());
+        };
+        let reader = self.reader;
+        let mut keys = reader.client.bucket(reader.bucket).keys();
+        if let Some(r) = reader.r {
+            keys = keys.r(r);
+        }
+        if reader.is_paced {
+            keys = tools::background_listing(keys);
+        }
+        if self.lists_values {
+            keys = tools::with_values(keys);
+        }
+        let at_once = if self.is_throttled { 1 } else { RANGES };
+        listing
+            .next(&keys, self.most, at_once, reader.attempts())
+            .await
     }
 
     /// Returns the next page, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
-        let is_listed = self.known.is_none();
-        let page = match self.next.take().or_else(|| self.next_known()) {
-            Some(page) => page,
-            None => match list(&mut self.keys, self.most, self.reader.attempts()).await? {
-                Some(page) => page,
-                None => return Ok(None),
-            },
+        let began = Instant::now();
+        let Some(page) = self.next_keys().await? else {
+            return Ok(None);
         };
         let unchanged = page.items.iter().map(|item| {
             (self.earlier)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
         });
-        let mut unchanged: Vec<_> = unchanged.collect();
-        // Read the first key of each page even if it is unchanged: throttling needs the nodes' load,
-        // which only answers to reads report.
-        if let Some(first) = unchanged.first_mut().filter(|_| is_listed) {
-            *first = None;
-        }
-        let began = Instant::now();
-        let listed = list(&mut self.keys, self.most, self.reader.attempts());
-        let read = self.reader.read(page, unchanged);
-        let (listed, read) = tokio::join!(listed, read);
-        self.next = listed?;
-        let read = read?;
+        let unchanged = unchanged.collect();
+        let read = self.reader.read(page, unchanged).await?;
+        self.is_throttled = read.share < SHARE_ALL;
         let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
         if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
+            self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.outlines.len();
             let most = (BYTES / each.max(1)).min(KEYS);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
             self.most = (u32::try_from(most).unwrap_or(1) * read.share / SHARE_ALL).max(1);
         }
-        if read.share < SHARE_ALL {
+        if self.is_throttled {
             let rest = began.elapsed() * (SHARE_ALL - read.share) / read.share;
             tokio::time::sleep(rest.min(REST_MAX)).await;
         }
@@ -197,8 +213,7 @@ impl<'a> ValueReader<'a> {
         Attempts::new(self.tally, Some(self.retry_for))
     }
 
-    /// Reads one key, and returns the result together with `at`, the key's index in its page.
-    async fn get(self, at: usize, Name { key, sort }: Name) -> (usize, Result<GetReply, Error>) {
+    fn get(self, Name { key, sort }: Name) -> Get {
         let mut get = self.client.get(self.bucket, key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
@@ -206,32 +221,27 @@ impl<'a> ValueReader<'a> {
         if self.is_paced {
             get = tools::background(get);
         }
-        (at, tools::get(get).await)
+        get
     }
 
-    async fn read(
+    /// Reads the items with the indexes in `open`. Returns the result for each index.
+    async fn get_all(
         self,
-        page: KeysReply,
-        unchanged: Vec<Option<Outline>>,
-    ) -> Result<ValuePage, Failure> {
+        items: &[KeyItem],
+        mut open: Vec<usize>,
+    ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
         let mut attempts = self.attempts();
-        let mut results: Vec<Option<Result<GetReply, Error>>> = vec![None; page.items.len()];
-        loop {
-            let open = results.iter().enumerate();
-            let open: Vec<usize> = open
-                .filter(|(at, result)| result.is_none() && unchanged[*at].is_none())
-                .map(|(at, _)| at)
-                .collect();
-            if open.is_empty() {
-                break;
-            }
-            let reads = stream::iter(open).map(|at| self.get(at, page.items[at].name()));
-            let answers: Vec<_> = reads.buffer_unordered(READS).collect().await;
+        let mut results = BTreeMap::new();
+        while !open.is_empty() {
             let mut failed = Vec::new();
-            for (at, result) in answers {
-                match result {
-                    Err(error) if is_transient(&error) => failed.push((at, error)),
-                    result => results[at] = Some(result),
+            for batch in open.chunks(READS) {
+                let gets = batch.iter().map(|at| self.get(items[*at].name())).collect();
+                let answers = tools::get_many(gets).await;
+                for (&at, result) in batch.iter().zip(answers) {
+                    match result {
+                        Err(error) if is_transient(&error) => failed.push((at, error)),
+                        result => drop(results.insert(at, result)),
+                    }
                 }
             }
             if let Some((_, error)) = failed.last()
@@ -239,43 +249,53 @@ impl<'a> ValueReader<'a> {
             {
                 // The retries are used up. If the listing had no digest for any failed key, their
                 // copies are damaged: report them and go on. Any other failure ends the command.
-                if failed
-                    .iter()
-                    .any(|(at, _)| page.items[*at].digest.is_some())
-                {
+                if failed.iter().any(|(at, _)| items[*at].digest.is_some()) {
                     return Err(failure);
                 }
-                for (at, error) in failed {
-                    results[at] = Some(Err(error));
-                }
+                results.extend(failed.drain(..).map(|(at, error)| (at, Err(error))));
             }
+            open = failed.into_iter().map(|(at, _)| at).collect();
         }
-        let shares = results
-            .iter()
-            .flatten()
-            .flatten()
-            .filter_map(|got| got.share);
+        Ok(results)
+    }
+
+    async fn read(
+        self,
+        page: KeysReply,
+        unchanged: Vec<Option<Outline>>,
+    ) -> Result<ValuePage, Failure> {
+        let open = (0..page.items.len())
+            .filter(|at| unchanged[*at].is_none() && page.items[*at].found.is_none())
+            .collect();
+        let mut results = self.get_all(&page.items, open).await?;
+        let shares = results.values().flatten().filter_map(|got| got.share);
         let mut read = ValuePage {
-            share: shares.fold(SHARE_ALL, u32::min).max(SHARE_LEAST),
+            share: shares
+                .chain(page.share)
+                .fold(SHARE_ALL, u32::min)
+                .max(SHARE_LEAST),
             cursor: page.cursor,
             ..ValuePage::default()
         };
-        for ((item, result), unchanged) in page.items.iter().zip(results).zip(unchanged) {
-            let key = item.name();
-            let Some(result) = result else {
-                read.outlines
-                    .extend(unchanged.map(|outline| (key, outline)));
+        for (at, item) in page.items.into_iter().enumerate() {
+            let key = Name::new(item.key, item.sort);
+            if let Some(outline) = unchanged[at] {
+                read.outlines.push((key, outline));
                 continue;
+            }
+            let siblings = match results.remove(&at) {
+                Some(result) => result.map(|got| got.siblings),
+                None => Ok(item.found.unwrap_or_default().siblings),
             };
-            match result {
+            match siblings {
                 // A key may have been deleted after it was listed.
-                Ok(got) if got.siblings.is_empty() => {}
-                Ok(got) => {
+                Ok(siblings) if siblings.is_empty() => {}
+                Ok(siblings) => {
                     // Compute the key's digest from the values just read. The digest in the listing
                     // may describe another state of the key, and the next incremental backup would
                     // then skip a change.
-                    let digest = listed_digest(&got.siblings);
-                    let record = BulkRecord::new(key.clone(), got.siblings);
+                    let digest = listed_digest(&siblings);
+                    let record = BulkRecord::new(key.clone(), siblings);
                     let outline = Outline {
                         digest,
                         siblings: record.siblings.len() as u64,
@@ -297,35 +317,18 @@ impl<'a> ValueReader<'a> {
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
 pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
-    let ids = client.admin().bucket(&bucket.name).await?.id.zip(bucket.id);
-    if ids.is_none_or(|(now, then)| now == then) {
+    let now = client.admin().bucket(&bucket.name).await?;
+    // A swap and its rollback leave the id as it was.
+    let is_rolled_back =
+        now.name == bucket.name && now.loads.is_some() && now.feed_starts != bucket.feed_starts;
+    if !is_rolled_back && now.id.zip(bucket.id).is_none_or(|(now, then)| now == then) {
         return Ok(());
     }
     let message = format!(
-        "bucket {} was dropped and created again meanwhile; repeat the command",
+        "bucket {} was swapped, or dropped and created again meanwhile; repeat the command",
         bucket.name
     );
     Err(Failure::new(ErrorCode::UnknownBucket, message))
-}
-
-async fn list(
-    keys: &mut Option<Keys>,
-    most: u32,
-    mut attempts: Attempts<'_>,
-) -> Result<Option<KeysReply>, Failure> {
-    let Some(rest) = keys.clone().map(|rest| rest.limit(most.into())) else {
-        return Ok(None);
-    };
-    loop {
-        match tools::page(&rest).await {
-            Ok(page) => {
-                let cursor = page.cursor.clone().map(Cursor::from_bytes);
-                *keys = cursor.map(|cursor| rest.after(&cursor));
-                return Ok(Some(page));
-            }
-            Err(error) => attempts.again(error.into()).await?,
-        }
-    }
 }
 
 fn is_transient(error: &Error) -> bool {

@@ -218,7 +218,8 @@ fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
         [KeyItem {
             sort: Bytes::new(),
             key,
-            digest
+            digest,
+            ..KeyItem::default()
         }]
     );
 }
@@ -234,5 +235,79 @@ fn the_digest_of_a_key_is_that_of_a_read() {
         let digest = listed_digest(&fixture.got(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");
+    }
+}
+
+fn list_values(fixture: &mut Fixture, last_token: Option<u64>) -> u64 {
+    fixture.ask(Request::Keys(KeysRequest {
+        bucket: "default".to_owned(),
+        limit: 100,
+        last_token,
+        values: true,
+        timeout_ms: 5_000,
+        ..KeysRequest::default()
+    }))
+}
+
+/// Returns three nodes, of which this one has these keys.
+fn holding(keys: &[&'static str]) -> Fixture {
+    let mut fixture = Fixture::new(3);
+    for key in keys {
+        let record = fixture.record(key, "milk");
+        fixture.plant(key, record);
+    }
+    fixture
+}
+
+#[test]
+fn values_come_from_one_owner_and_only_where_the_copies_agree() {
+    let mut fixture = holding(&["a", "b", "c", "d"]);
+    let request = list_values(&mut fixture, None);
+    let asked = fixture.range_reads();
+    assert_eq!(asked.len(), 1, "and this node");
+    let mut theirs = fixture.own_page(&asked[0].request).unwrap();
+    assert!(theirs.rows.iter().all(|row| row.record.is_empty()));
+    // The peer has the same, another, a damaged, and no copy.
+    theirs.rows[1].digest = Some(1);
+    theirs.rows[2].digest = None;
+    theirs.rows[2].is_suspect = true;
+    theirs.rows.pop();
+    fixture.send_page(&asked[0], Ok(theirs));
+    let items = page(&fixture, request).items;
+    let siblings = &items[0].found.as_ref().unwrap().siblings;
+    assert_eq!(siblings[0].value.as_ref().unwrap(), "milk");
+    assert!(items[1..].iter().all(|item| item.found.is_none()));
+    let digests: Vec<_> = items.iter().map(|item| item.digest).collect();
+    assert_eq!(
+        digests,
+        [Some(listed_digest(siblings)), Some(0), None, Some(0)]
+    );
+}
+
+#[test]
+fn a_listing_with_values_asks_another_owner_for_a_silent_one() {
+    let mut fixture = holding(&["a"]);
+    let request = list_values(&mut fixture, None);
+    let silent = fixture.range_reads()[0].to;
+    fixture.pass(300);
+    let asked = fixture.range_reads();
+    let other = asked.iter().find(|read| read.to != silent).unwrap();
+    let theirs = fixture.own_page(&other.request);
+    fixture.send_page(other, theirs);
+    assert!(page(&fixture, request).items[0].found.is_some());
+}
+
+#[test]
+fn a_listing_ends_with_the_keys_of_its_last_token() {
+    let mut fixture = Fixture::new(1);
+    let mut tokens = ["a", "b", "c"].map(|key| {
+        fixture.put(key, |write| write.w = Some(1));
+        fixture.record_key(key).token
+    });
+    tokens.sort_unstable();
+    for (last_token, count) in [(0, 0), (tokens[1] - 1, 1), (tokens[1], 2), (u64::MAX, 3)] {
+        let request = list_values(&mut fixture, Some(last_token));
+        let page = page(&fixture, request);
+        assert_eq!((page.items.len(), page.cursor), (count, None));
     }
 }

@@ -68,11 +68,21 @@ impl RecordWriter {
             if !self.clear_counter(record, got, attempts).await? {
                 continue;
             }
-            if settled(send!(self.op_id(record), attempts, create.clone()))? {
+            if settled(send!(
+                self.batchers.puts,
+                self.op_id(record),
+                attempts,
+                create.clone()
+            ))? {
                 return Ok(result);
             }
             if result == RecordResult::Replaced {
-                send!(self.op_id(record), attempts, add.clone())?;
+                send!(
+                    self.batchers.puts,
+                    self.op_id(record),
+                    attempts,
+                    add.clone()
+                )?;
                 return Ok(result);
             }
         }
@@ -107,13 +117,13 @@ impl RecordWriter {
             .sort(&record.key.sort)
             .context(&got.context.map(Context::from_bytes))
             .sloppy(false);
-        let Err(error) = delete.send().await else {
+        let Err(failure) = self.batchers.deletes.send(delete).await else {
             return Ok(true);
         };
-        if matches!(error.code(), ErrorCode::Conflict | ErrorCode::Stale) {
-            attempts.pause(error.into()).await?;
+        if matches!(failure.code, ErrorCode::Conflict | ErrorCode::Stale) {
+            attempts.pause(failure).await?;
         } else {
-            attempts.again(error.into()).await?;
+            attempts.again(failure).await?;
         }
         Ok(false)
     }

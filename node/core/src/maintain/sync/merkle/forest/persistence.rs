@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::Placement;
+use quorate_ring::{NodeUuid, Placement};
 
 use super::{
     Forest,
@@ -279,6 +279,12 @@ impl Forest {
             }
             next = self.unread.first_at_or_after(leaf + 1);
         }
+    }
+
+    /// Returns the first process that might rely on the stored seal: this one, unless it has voided the seal.
+    pub(crate) fn next_life_to_trust_seal(&self) -> (NodeUuid, u64) {
+        let (uuid, boot) = self.life;
+        (uuid, boot + u64::from(self.saved.is_seal_void))
     }
 
     /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes

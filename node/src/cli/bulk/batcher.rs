@@ -1,0 +1,100 @@
+//! Collects the requests of many tasks into batches.
+//!
+//! An import or a restore has a task for each key in progress, which reads, writes and retries on its own.
+//! Only a few batches are in flight. The requests that arrive meanwhile form the next one.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::{Delete, Error, Get, Put, tools};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, WriteReply};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+};
+
+use crate::cli::failure::Failure;
+
+/// How many keys must be in progress, so that a full batch is ready when another one ends.
+pub(super) const KEYS_IN_PROGRESS: u16 = 2_048;
+const WRITE_BATCHES: usize = 3;
+const BATCH_KEYS_MIN: usize = 16;
+const BATCH_KEYS_MAX: usize = 512;
+/// Batches shrink if they take longer than this, so that a slow cluster answers within the timeout.
+const BATCH_TIME: Duration = Duration::from_millis(500);
+/// The bytes that a batch of gets returns, if each finds the largest value that the bucket allows.
+const READ_BYTES: usize = 64 << 20;
+
+/// The batchers of one bucket. No two tasks may use them for the same key at once.
+#[derive(Clone, Debug)]
+pub(crate) struct Batchers {
+    pub(super) gets: Batcher<Get, GetReply>,
+    pub(super) puts: Batcher<Put, WriteReply>,
+    pub(super) deletes: Batcher<Delete, WriteReply>,
+}
+
+impl Batchers {
+    /// Starts their tasks, which end when the last clone is dropped.
+    pub(super) fn start(bucket: &BucketInfo) -> Self {
+        let gets_max = READ_BYTES / bucket.value_bytes_max.max(1) as usize;
+        Self {
+            gets: Batcher::start(tools::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
+            puts: Batcher::start(tools::write_many, WRITE_BATCHES, BATCH_KEYS_MAX),
+            deletes: Batcher::start(tools::write_many, WRITE_BATCHES, BATCH_KEYS_MAX),
+        }
+    }
+}
+
+/// Sends operations of type `O` in batches. `R` is the reply to one.
+#[derive(Clone, Debug)]
+pub(super) struct Batcher<O, R> {
+    queue: mpsc::Sender<(O, ReplySender<R>)>,
+}
+
+type ReplySender<R> = oneshot::Sender<Result<R, Error>>;
+
+impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
+    fn start<F>(send_batch: fn(Vec<O>) -> F, batches_max: usize, keys_max: usize) -> Self
+    where
+        F: Future<Output = Vec<Result<R, Error>>> + Send + 'static,
+    {
+        let (queue, mut queued) = mpsc::channel::<(O, ReplySender<R>)>(KEYS_IN_PROGRESS.into());
+        tokio::spawn(async move {
+            let mut batches = JoinSet::new();
+            let mut keys = BATCH_KEYS_MIN;
+            let mut next = Vec::new();
+            while queued.recv_many(&mut next, keys).await > 0 {
+                // A command that has failed must not go on writing.
+                let wanted = next.drain(..).filter(|(_, caller)| !caller.is_closed());
+                let (operations, callers): (Vec<_>, Vec<_>) = wanted.unzip();
+                batches.spawn(async move {
+                    let began = Instant::now();
+                    let results = send_batch(operations).await;
+                    for (caller, result) in callers.into_iter().zip(results) {
+                        let _ = caller.send(result);
+                    }
+                    began.elapsed()
+                });
+                if batches.len() >= batches_max
+                    && let Some(Ok(took)) = batches.join_next().await
+                {
+                    keys = if took > BATCH_TIME {
+                        keys / 2
+                    } else {
+                        keys + keys / 4
+                    };
+                    keys = keys.min(keys_max).max(BATCH_KEYS_MIN);
+                }
+            }
+        });
+        Self { queue }
+    }
+
+    /// Sends an operation with the next batch, and returns its own result.
+    pub(super) async fn send(&self, operation: O) -> Result<R, Failure> {
+        let (caller, result) = oneshot::channel();
+        // If the queue is closed, `caller` is dropped, which is reported below.
+        let _ = self.queue.send((operation, caller)).await;
+        let stopped = |_| Failure::new(ErrorCode::Internal, "a batch has ended without an answer");
+        Ok(result.await.map_err(stopped)??)
+    }
+}

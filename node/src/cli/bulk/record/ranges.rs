@@ -1,0 +1,142 @@
+//! Lists several token ranges of a bucket at once, and returns their pages in order.
+//!
+//! The first range is the whole bucket, so a small bucket takes few requests. Tokens are spread evenly, so
+//! each page tells how wide the next ranges may be to fit into one page each.
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use quorate_client::{Cursor, Error, Keys, tools};
+use quorate_core::{cursor_position, listing_cursor, message::BucketId, storage::RecordKey};
+use quorate_wire::KeysReply;
+
+use crate::cli::{bulk::retry::Attempts, failure::Failure};
+
+/// The keys after a cursor, up to those of a token.
+struct TokenRange {
+    cursor: Bytes,
+    last_token: u64,
+    /// False for what a page has left over. That says little about the bucket: it may be of one collection.
+    is_whole: bool,
+}
+
+/// A range, the limit of its request, and its first page.
+type RangeAnswer = (TokenRange, u32, Result<KeysReply, Error>);
+
+/// A listing in progress.
+pub(super) struct RangeListing {
+    seed: u32,
+    bucket: BucketId,
+    /// The range before those in `requests`, if it needs another request.
+    unfinished: Option<TokenRange>,
+    requests: FuturesOrdered<BoxFuture<'static, RangeAnswer>>,
+    /// Where the next new range begins; `None` if the ranges have reached the last token.
+    unplanned: Option<Bytes>,
+    /// The number of tokens in a new range.
+    width: u64,
+    has_begun: bool,
+}
+
+impl RangeListing {
+    /// Starts after `cursor`, in a ring with this seed.
+    pub(super) fn new(seed: u32, bucket: BucketId, cursor: Bytes) -> Self {
+        Self {
+            seed,
+            bucket,
+            unfinished: None,
+            requests: FuturesOrdered::new(),
+            unplanned: Some(cursor),
+            width: u64::MAX,
+            has_begun: false,
+        }
+    }
+
+    /// Returns the next page, or `None` at the end. Keeps `at_once` requests in flight; new ones have the
+    /// options of `keys`, and ask for `limit` keys.
+    pub(super) async fn next(
+        &mut self,
+        keys: &Keys,
+        limit: u32,
+        at_once: usize,
+        mut attempts: Attempts<'_>,
+    ) -> Result<Option<KeysReply>, Failure> {
+        loop {
+            if let Some(range) = self.unfinished.take() {
+                self.requests.push_front(request(keys, limit, range));
+            }
+            while self.requests.len() < at_once
+                && let Some(range) = self.plan_range()
+            {
+                self.requests.push_back(request(keys, limit, range));
+            }
+            match self.requests.next().await {
+                None => return Ok(None),
+                Some((range, limit, Ok(page))) => {
+                    return Ok(Some(self.accept(&range, limit, page)));
+                }
+                Some((range, _, Err(error))) => {
+                    self.unfinished = Some(range);
+                    attempts.again(error.into()).await?;
+                }
+            }
+        }
+    }
+
+    fn plan_range(&mut self) -> Option<TokenRange> {
+        let cursor = self.unplanned.take()?;
+        let last_token = token_in(&cursor).saturating_add(self.width);
+        self.unplanned = self.cursor_after(last_token);
+        Some(TokenRange {
+            cursor,
+            last_token,
+            is_whole: true,
+        })
+    }
+
+    fn cursor_after(&self, token: u64) -> Option<Bytes> {
+        let position = RecordKey::new(token.checked_add(1)?, self.bucket, Bytes::new());
+        Some(listing_cursor(self.seed, &position))
+    }
+
+    /// Notes what is left of a range. Returns its page, with the cursor of a listing of the whole bucket.
+    fn accept(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
+        let last_token = range.last_token;
+        // The first page is short, and shows only how long values are.
+        if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
+            let reached = page.cursor.as_ref().map_or(last_token, token_in);
+            let covered = reached.saturating_sub(token_in(&range.cursor));
+            // Ranges aim at three quarters of a page, so that few overflow by chance.
+            let percent = match page.cursor {
+                Some(_) => 75,
+                None => (75 * u64::from(limit) / page.items.len().max(1) as u64).min(400),
+            };
+            self.width = (covered / 100 + 1).saturating_mul(percent);
+        }
+        match page.cursor.clone() {
+            None => page.cursor = self.cursor_after(last_token),
+            Some(cursor) if last_token == u64::MAX => self.unplanned = Some(cursor),
+            Some(cursor) => {
+                self.unfinished = Some(TokenRange {
+                    cursor,
+                    last_token,
+                    is_whole: false,
+                })
+            }
+        }
+        page
+    }
+}
+
+fn request(keys: &Keys, limit: u32, range: TokenRange) -> BoxFuture<'static, RangeAnswer> {
+    let keys = tools::through_token(keys.clone(), range.last_token)
+        .after(&Cursor::from_bytes(range.cursor.clone()))
+        .limit(limit.into());
+    Box::pin(async move { (range, limit, tools::page(&keys).await) })
+}
+
+/// Returns the token at which a listing's cursor stands; zero for the empty one.
+fn token_in(cursor: &Bytes) -> u64 {
+    let position = cursor_position(cursor);
+    position
+        .first_chunk()
+        .map_or(0, |token| u64::from_be_bytes(*token))
+}

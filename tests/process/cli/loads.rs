@@ -1,0 +1,165 @@
+//! Imports and restores that are interrupted or get bad input, and exports of many pages.
+
+use std::{
+    fmt::Write as _,
+    fs,
+    io::Write as _,
+    process::{Child, Stdio},
+};
+
+use quorate_harness::{Dev, ended, wait_until, words};
+use serde_json::Value;
+
+const KEYS: usize = 3_000;
+
+fn lines(keys: usize) -> String {
+    let mut text = String::new();
+    for number in 0..keys {
+        writeln!(text, "{number}\t{}", number * 7).unwrap();
+    }
+    text
+}
+
+/// Checks that the bucket has exactly these lines, and so no siblings.
+fn assert_has(dev: &Dev, bucket: &str, lines: &str) {
+    let exported = dev.plain(&["export", bucket, "--format", "tsv"]).output();
+    let exported = String::from_utf8(exported.unwrap().stdout).unwrap();
+    let [found, expected] = [exported.as_str(), lines].map(|text| {
+        let mut lines: Vec<&str> = text.lines().collect();
+        lines.sort_unstable();
+        lines
+    });
+    assert!(
+        found == expected,
+        "{} of {} lines",
+        found.len(),
+        expected.len()
+    );
+}
+
+/// Returns the line that the only checkpoint has reached.
+fn checkpoint(dev: &Dev) -> Option<u64> {
+    let files = fs::read_dir(dev.dir.path().join("state/quorate")).ok()?;
+    let file = files
+        .flatten()
+        .find(|file| file.file_name().to_string_lossy().starts_with("load-"))?;
+    let text = fs::read_to_string(file.path()).ok()?;
+    text.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Starts a load, and waits until it has written some lines.
+fn begin(dev: &Dev, args: &[&str]) -> Child {
+    let child = dev.command(args).stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("the load has begun", || checkpoint(dev) > Some(0));
+    child
+}
+
+/// Repeats a load, and checks that it skips what is done.
+fn resume(dev: &Dev, args: &[&str]) -> Value {
+    let note = format!("going on after {} ", checkpoint(dev).unwrap());
+    let output = dev.output(args);
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains(&note),
+        "{output:?}"
+    );
+    assert_eq!(checkpoint(dev), None);
+    ended(&output).json
+}
+
+#[test]
+fn a_killed_import_or_restore_goes_on_where_it_was() {
+    let dev = Dev::start();
+    let text = lines(4 * KEYS);
+    fs::write(
+        dev.dir.path().join("in"),
+        format!("0\tolder\nno tab\n{text}"),
+    )
+    .unwrap();
+    let kill_and_resume = |command: &str| {
+        let mut child = begin(&dev, &words(command));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        dev.node("kill", 1);
+        dev.node("start", 1);
+        resume(&dev, &words(command))
+    };
+    let done = kill_and_resume("import default in --format tsv --concurrency 256");
+    assert_eq!(
+        [
+            &done["imported"],
+            &done["failed"],
+            &done["errors"][0]["line"]
+        ],
+        [4 * KEYS + 1, 1, 2]
+    );
+    dev.ok(&words("backup saved"));
+    assert_eq!(kill_and_resume("restore saved --as copy")["keys"], 4 * KEYS);
+    assert_has(&dev, "copy", &text);
+    dev.refused(6, "conflict", &words("restore saved --as copy"));
+}
+
+#[test]
+fn an_import_goes_on_after_a_killed_node_and_a_full_disk() {
+    let dev = Dev::of(1);
+    let text = lines(KEYS);
+    fs::write(dev.dir.path().join("in"), &text).unwrap();
+    dev.ok(&words("bucket create probe --mode strong"));
+    let import = words("import default in --format tsv --concurrency 1");
+    let mut child = begin(&dev, &import);
+    dev.node("kill", 1);
+    let config = dev.path("node1/node.toml");
+    let settings = fs::read_to_string(&config).unwrap();
+    fs::write(&config, format!("disk_free_min = \"1000PiB\"\n{settings}")).unwrap();
+    dev.node("start", 1);
+    wait_until("the disk is full", || {
+        dev.run(&words("put probe k v")).json["error"]["limit"] == "disk_full"
+    });
+    child.kill().unwrap();
+    child.wait().unwrap();
+    dev.node("kill", 1);
+    fs::write(&config, settings).unwrap();
+    dev.node("start", 1);
+    assert_eq!(resume(&dev, &import[..5])["imported"], KEYS);
+    assert_has(&dev, "default", &text);
+}
+
+#[test]
+fn an_export_has_each_key_once_also_if_a_replica_is_behind() {
+    let dev = Dev::start();
+    let text = lines(KEYS);
+    let import = |text: &str| {
+        let output = dev.feed(&words("import default - --format tsv"), text.as_bytes());
+        assert!(output.status.success(), "{output:?}");
+    };
+    import(&lines(KEYS / 2).replace("0\n", "older\n"));
+    dev.node("kill", 3);
+    import(&text);
+    dev.node("kill", 1);
+    dev.node("start", 3);
+    assert_has(&dev, "default", &text);
+}
+
+#[test]
+fn an_import_needs_less_memory_than_its_input() {
+    let dev = Dev::of(1);
+    let mut import = dev.command(&words("import default - --format tsv"));
+    let mut child = import
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = child.stdin.take().unwrap();
+    let value = "v".repeat(1 << 20);
+    for number in 0..300 {
+        writeln!(input, "{number}\t{value}").unwrap();
+    }
+    let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+    drop(input);
+    assert_eq!(
+        ended(&child.wait_with_output().unwrap()).json["imported"],
+        300
+    );
+    let peak = status.split_once("VmHWM:").unwrap().1;
+    let kib: usize = peak.split_whitespace().next().unwrap().parse().unwrap();
+    assert!(kib < 256 << 10, "{kib} KiB");
+}
