@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_core::storage::{Table, format};
 use quorate_sim::{
+    Options,
     clients::history::Seen,
     oracle::observe::{deltas::DeltaCounts, digests::DigestCounts},
     story::Story,
@@ -99,7 +100,10 @@ fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
 
 /// Returns a busy key whose third owner is cut off and has missed the last writes, and the last context.
 fn with_a_replica_behind(seed: u64) -> (Story, Option<Seen>) {
-    let mut story = Story::begin(seed);
+    let mut options = Options::calm(seed);
+    // A retry sends whole records, which the tests would count.
+    options.workload.needless_retry = 0;
+    let mut story = Story::with(options);
     let [a, _, c] = owners(&story);
     let context = overwrite(&mut story, a, None, 30);
     story.wait(50);

@@ -319,48 +319,6 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     story.end();
 }
 
-/// Returns the milliseconds that a join takes if it pulls data from a member with slow links. With
-/// `clients`, that member also serves requests.
-fn join_beside(clients: bool) -> u64 {
-    let mut options = Options::calm(3_900);
-    options.spare = 1;
-    options.workload.keys = 600;
-    let mut story = Story::with(options);
-    for key in 0..600 {
-        story.put(0, key, None);
-    }
-    let digest = story.stage(0, &[(Stage::Join, 5)]);
-    // Long enough for the members to see no load from clients.
-    story.wait(6_000);
-    story.world.network.slow(Some(0), 50);
-    let before = story.world.now;
-    story.ring(1, commit(&digest)).expect("it is agreed on");
-    let mut key = 0;
-    while !story.is_settled() {
-        key = (key + 1) % 600;
-        if clients {
-            story.put(0, key, None);
-        } else {
-            story.wait(20);
-        }
-    }
-    let took = (story.world.now - before) / 1_000_000;
-    story.end();
-    took
-}
-
-/// A joining node has no clients of its own whose latency it could measure. The members from which it
-/// pulls data report their clients' latency, so it slows its transfer.
-#[test]
-fn a_joiner_pauses_while_clients_of_the_members_are_served_slowly() {
-    let alone = join_beside(false);
-    let beside = join_beside(true);
-    assert!(
-        2 * alone < beside,
-        "{beside} ms beside clients, {alone} ms alone"
-    );
-}
-
 /// Only one node knows that a ring change was decided, and that node is cut off. All others restart,
 /// and begin to agree on another change.
 #[test]

@@ -1,5 +1,7 @@
 //! Bulk loads: swaps and rollbacks, also behind a network partition and across a ring change.
 
+#![expect(clippy::unwrap_used, reason = "the helpers fail as their tests do")]
+
 use bytes::Bytes;
 use quorate_sim::story::{
     Story,

@@ -31,6 +31,7 @@ mod location;
 mod ownership;
 mod queue;
 mod slice;
+mod slice_state;
 mod strong;
 #[cfg(test)]
 mod tests;
@@ -50,7 +51,7 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
-    absence::Watched,
+    absence::{Watch, Watches},
     cache::RecordCache,
     damage::Damages,
     expiry::expire,
@@ -58,7 +59,7 @@ use self::{
     held::encode_record,
     hints::HintIndex,
     job::{ActiveKey, NextWrite, StoreWork, Waits},
-    slice::{Load, Slice},
+    slice_state::{Load, Slice},
 };
 use crate::{
     model::{
@@ -71,6 +72,7 @@ use crate::{
         format::Record,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
+        scan::StoreRange,
         trie::Depth,
     },
 };
@@ -129,8 +131,7 @@ pub(crate) struct Replica {
     /// The store's reads in progress.
     loads: ByTicket<Load>,
     slice: Slice,
-    /// At most three for each running transfer.
-    watches: Vec<Watched>,
+    pub(crate) watches: Watches,
     /// The last write that the store has completed or refused.
     last_ended: Ticket,
     store_bytes: usize,
@@ -173,7 +174,7 @@ impl Replica {
             tickets: <_>::default(),
             loads: <_>::default(),
             slice: Slice::default(),
-            watches: Vec::new(),
+            watches: Watches::default(),
             last_ended: Ticket(0),
             store_bytes: 0,
             queued_bytes: 0,
@@ -256,6 +257,13 @@ impl Replica {
             .take_while(move |(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, entry)| !entry.loading && !location.is_hint())
             .map(|(location, entry)| (&location.key, &entry.durable))
+    }
+
+    /// Begins to watch a range of this node's own records. Scan the range afterwards.
+    pub(crate) fn watch(&mut self, keys: StoreRange) -> Watch {
+        let active = self.active_durable_states(keys.tokens());
+        let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
+        self.watches.begin(keys, &in_progress)
     }
 
     /// True if the store may already show a state of this key that the node does not know to be durable.

@@ -97,6 +97,11 @@ fn bad_input_changes_nothing_and_a_killed_load_goes_on() {
     // With r = 1, the load waits for the node that is down.
     dev.ok(&words("bucket set default --r 1"));
     dev.node("kill", 3);
+    for node in [1, 2] {
+        wait_until("n3 is down", || {
+            dev.through(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
+        });
+    }
     let mut import = dev
         .command(&swap("long"))
         .stderr(Stdio::null())

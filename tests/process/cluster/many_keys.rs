@@ -1,6 +1,8 @@
-//! The keys of one Redis command or HTTP batch share the messages between nodes.
+//! The keys of one Redis command or HTTP batch share the messages between nodes, and wait for memory.
 
-use quorate_harness::Dev;
+use std::io::Write as _;
+
+use quorate_harness::{Dev, wait_until, words};
 use serde_json::{Value, json};
 
 use super::redis_client::Redis;
@@ -38,4 +40,33 @@ fn many_keys_take_fewer_messages_than_keys() {
     let answer = web.post("/kv/_batch", batch.to_string().as_bytes()).json();
     assert!((0..keys.len()).all(|at| answer["results"][at]["status"] == 200));
     count_messages("HTTP");
+}
+
+#[test]
+fn many_keys_wait_for_memory_longer_than_a_single_one() {
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create redis-1 --sorted"));
+    let web = HttpClient::of(&dev, 1);
+    let mut redis = Redis::ready(&dev, 1);
+    assert_eq!(redis.ask("SELECT 1"), "+OK");
+    let path = "/kv/default/large?timeout=1m";
+    assert_eq!(web.put(path, &vec![b'x'; 1_000_000], &[]).status, 200);
+    let reads = web.head("GET", path, &[], None).repeat(20);
+    let mut unread = Vec::new();
+    let mut is_refused = || {
+        for _ in 0..4 {
+            let mut stream = web.connect();
+            stream.write_all(reads.as_bytes()).unwrap();
+            unread.push(stream);
+        }
+        web.get(path, &[]).status == 503
+    };
+    wait_until("unread answers fill the memory", &mut is_refused);
+    let members: Vec<String> = (0..KEYS).map(|number| number.to_string()).collect();
+    redis.send(&format!("SADD set {}", members.join(" ")));
+    for _ in 0..2 {
+        wait_until("a later read has waited in vain", &mut is_refused);
+    }
+    drop(unread);
+    assert_eq!(redis.read(), KEYS);
 }

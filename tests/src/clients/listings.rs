@@ -74,7 +74,7 @@ impl World {
                     found: Some(found), ..
                 }) => self.check_item(read, found)?,
                 None if is_within => {
-                    listing::left_out(&self.history, &self.session, read, self.now)?
+                    listing::left_out(&self.history, &self.session, read, self.now)?;
                 }
                 Some(_) | None => {}
             }

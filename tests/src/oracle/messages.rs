@@ -188,15 +188,15 @@ impl World {
             too_old: None,
             sound: 0,
         };
-        let taken = self
+        let entry = self
             .message_oracle
             .life(node)
             .taken
             .entry(asked)
             .or_insert(new);
-        taken.known = taken.known.max(known);
-        taken.too_old = taken.too_old.or(least);
-        taken.sound += u32::from(least.is_none());
+        entry.known = entry.known.max(known);
+        entry.too_old = entry.too_old.or(least);
+        entry.sound += u32::from(least.is_none());
     }
 
     /// Records and checks a cluster configuration that a node has adopted.

@@ -285,7 +285,7 @@ impl HandoffOp {
         for copy in &mut self.copies {
             let is_silent = |node: &&NodeId| !self.receipts.has_answered(**node);
             copy.fate
-                .get_or_insert(match copy.recipients.iter().find(is_silent) {
+                .get_or_insert_with(|| match copy.recipients.iter().find(is_silent) {
                     Some(node) => Fate::Keep(HandoffOutcome::TimedOut(*node)),
                     None => Fate::Delete(HandoffOutcome::Delivered),
                 });

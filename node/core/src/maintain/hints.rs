@@ -229,7 +229,7 @@ impl Hints {
                 HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
                 HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
                 HandoffOutcome::TimedOut(node) => {
-                    destination.back_off(cx, *node, "does not answer")
+                    destination.back_off(cx, *node, "does not answer");
                 }
                 HandoffOutcome::Overloaded(node, limit) => {
                     destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Replica, location::Location};
+use super::location::Location;
 use crate::storage::{RecordKey, gap::Gap, scan::StoreRange};
 
 /// A watch ends when it has noted more keys than this.
@@ -26,7 +26,7 @@ pub(crate) struct Watch(Arc<()>);
 
 /// What a watch knows.
 #[derive(Debug)]
-pub(super) struct Watched {
+struct Watched {
     handle: Weak<()>,
     keys: StoreRange,
     /// Nothing is known up to this key. So the transfer's own writes need not be noted.
@@ -53,13 +53,15 @@ impl Watched {
     }
 }
 
-impl Replica {
-    /// Begins to watch a range of this node's own records. Scan the range afterwards.
-    pub(crate) fn watch(&mut self, keys: StoreRange) -> Watch {
-        self.watches
-            .retain(|watched| watched.handle.strong_count() > 0);
+/// The watches of a replica: at most three for each running transfer.
+#[derive(Debug, Default)]
+pub(crate) struct Watches(Vec<Watched>);
+
+impl Watches {
+    /// Begins a watch. `in_progress` are the store keys that are being written, which a scan may miss.
+    pub(super) fn begin(&mut self, keys: StoreRange, in_progress: &[Bytes]) -> Watch {
+        self.0.retain(|watched| watched.handle.strong_count() > 0);
         let watch = Watch(Arc::new(()));
-        let tokens = keys.tokens();
         let mut watched = Watched {
             handle: Arc::downgrade(&watch.0),
             keys,
@@ -67,11 +69,8 @@ impl Replica {
             written: BTreeSet::new(),
             found: None,
         };
-        // The scan may miss the writes that are in progress.
-        let has_room = self
-            .active_durable_states(tokens)
-            .all(|(key, _)| watched.note_write(&key.store_key()));
-        self.watches.extend(has_room.then_some(watched));
+        let has_room = in_progress.iter().all(|key| watched.note_write(key));
+        self.0.extend(has_room.then_some(watched));
         watch
     }
 
@@ -120,15 +119,14 @@ impl Replica {
         watched.found.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap
     }
 
-    pub(super) fn tell_watches(&mut self, location: &Location, store_key: &[u8]) {
+    pub(super) fn on_write(&mut self, location: &Location, store_key: &[u8]) {
         if !location.is_hint() {
-            self.watches
-                .retain_mut(|watched| watched.note_write(store_key));
+            self.0.retain_mut(|watched| watched.note_write(store_key));
         }
     }
 
     fn watched_mut(&mut self, watch: &Watch) -> Option<&mut Watched> {
-        let mut watches = self.watches.iter_mut();
+        let mut watches = self.0.iter_mut();
         watches.find(|watched| watched.handle.as_ptr() == Arc::as_ptr(&watch.0))
     }
 }

@@ -306,6 +306,7 @@ pub(crate) type Callers = SmallVec<[(Caller, Option<Voted>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.

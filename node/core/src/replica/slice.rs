@@ -5,60 +5,17 @@
 //! shared: each job passes the usual checks, and has its own result.
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use super::{
     Replica,
     job::{ActiveKey, StoreWork, next_ticket},
     location::Location,
+    slice_state::{OpenBatch, WriteKind},
 };
 use crate::storage::{Command, Ticket, Unreadable, Write};
 
 /// A batch takes no further record once it has this many bytes. Clients' writes wait behind it.
 const BATCH_BYTES: usize = 2 << 20;
-
-/// The store commands that the current slice is filling.
-#[derive(Debug, Default)]
-pub(super) struct Slice {
-    /// How many slices have begun and not ended. Inner ones are part of the outermost.
-    depth: usize,
-    load: Load,
-    batch: Option<OpenBatch>,
-}
-
-/// Keys that one command reads.
-#[derive(Debug, Default)]
-pub(super) struct Load {
-    locations: SmallVec<[Location; 1]>,
-    /// True if a client waits for one of them.
-    is_urgent: bool,
-}
-
-/// The replica's latest write, while more records may join it.
-#[derive(Debug)]
-struct OpenBatch {
-    ticket: Ticket,
-    /// The command's position among those that have not left the replica.
-    position: usize,
-    kind: WriteKind,
-    bytes: usize,
-}
-
-/// What a write does with its record. Kinds share no batch, because a full disk still takes removals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WriteKind {
-    Put,
-    Removal,
-    /// A removal that comes with another write, as in a quarantine.
-    Move,
-}
-
-impl Slice {
-    /// Makes the next record begin a new batch, so that it overtakes no other write.
-    pub(super) const fn close_batch(&mut self) {
-        self.batch = None;
-    }
-}
 
 impl Replica {
     /// Begins a slice. It must end before the next [`poll_command`](Self::poll_command).

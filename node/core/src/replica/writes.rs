@@ -13,7 +13,7 @@ use super::{
     held::Held,
     job::{ActiveKey, Callers, Done, RecordChange, RecordWrite, StoreWork, WriteInFlight},
     location::Location,
-    slice::WriteKind,
+    slice_state::WriteKind,
 };
 use crate::storage::{BucketId, RecordKey, Ticket, Write, pieces};
 
@@ -35,7 +35,7 @@ impl Replica {
         );
         let table = location.table();
         let key = location.store_key();
-        self.tell_watches(location, &key);
+        self.watches.on_write(location, &key);
         let new = entry.latest.bytes();
         let mut writes = match new {
             // A hint is stored whole. It lives briefly, and is read to be sent.

@@ -201,7 +201,7 @@ impl Operations {
         for _ in 0..SLICE {
             match self.by_timeout.first() {
                 Some(&(timeout, handle)) if timeout <= cx.now.mono => {
-                    self.step(cx, handle, Input::Timeout)
+                    self.step(cx, handle, Input::Timeout);
                 }
                 Some(_) | None => return,
             }

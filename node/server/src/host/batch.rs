@@ -58,10 +58,10 @@ impl Host {
                     packer.push(message);
                 }
                 Outgoing::Message(link, class, message) => {
-                    link.send(class, &message, &self.metrics)
+                    link.send(class, &message, &self.metrics);
                 }
                 Outgoing::Answer(request, response) => {
-                    self.deliver_response(request, response, now)
+                    self.deliver_response(request, response, now);
                 }
             }
         }

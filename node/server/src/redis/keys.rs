@@ -196,7 +196,7 @@ impl KeyQueues {
                 .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
             match again {
                 Some((step, again)) if lacks_memory && self.may_wait(queue_key, step) => {
-                    request = again
+                    request = again;
                 }
                 Some(_) | None => return answer,
             }

@@ -20,7 +20,7 @@ const WRITE_BATCHES: usize = 3;
 const BATCH_KEYS_MIN: usize = 16;
 const BATCH_KEYS_MAX: usize = 512;
 /// Batches shrink if they take longer than this, so that a slow cluster answers within the timeout.
-const BATCH_TIME: Duration = Duration::from_millis(500);
+const BATCH_TIME: Duration = Duration::from_secs(1);
 /// The bytes that a batch of gets returns, if each finds the largest value that the bucket allows.
 const READ_BYTES: usize = 64 << 20;
 

@@ -398,13 +398,13 @@ impl ImportRun<'_> {
             checkpoint,
         ));
         let stuck = stuck_on_full_disks(client, tally, RESUME);
-        let worked = tokio::select! {
+        let ended = tokio::select! {
             biased;
-            worked = self.work(&worker, lines) => worked,
+            ended = self.work(&worker, lines) => ended,
             failure = stuck, if self.retry_for.is_none() => Err(failure),
         };
         progress.end().await;
-        worked.map_err(|mut failure| {
+        ended.map_err(|mut failure| {
             if let done @ 1.. = tally.done_count() {
                 failure.message = format!("{failure}; at least {done} {unit} were imported before");
             }
@@ -481,8 +481,8 @@ impl ImportRun<'_> {
             }
         }
         drop(queues);
-        while let Some(worked) = workers.join_next().await {
-            worked.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
+        while let Some(ended) = workers.join_next().await {
+            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
         }
         Ok(())
     }

@@ -135,7 +135,7 @@ impl ReceiveOp {
                     *verdict = failed("the record arrived damaged");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {
-                    *verdict = failed("this node does not own the key")
+                    *verdict = failed("this node does not own the key");
                 }
                 Ok(decoded) => {
                     let caller = Caller::Item(self.handle, number);

@@ -1,5 +1,10 @@
 //! Pages of handoffs on both sides, and when a cleanup runs.
 
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
 use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};

@@ -209,7 +209,9 @@ impl Cleanup {
         for (store_key, record) in page {
             if let Some(key) = RecordKey::parse(&store_key).filter(|key| is_unowned(cx, key)) {
                 let reached = millionths_below(key.token);
-                let meter = self.meter.get_or_insert(Meter::new(now, 0, reached));
+                let meter = self
+                    .meter
+                    .get_or_insert_with(|| Meter::new(now, 0, reached));
                 meter.advance(now, record.len() as u64, reached);
                 let gc_epoch = scan.gc_epochs.of(slot_of(key.token));
                 let hash = (record.len() >= HASHED_BYTES_MIN)

@@ -19,7 +19,12 @@ use crate::{
     message::range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
     model::key::successor,
     replica::{OpHandle, absence::Watch, hash::Hasher},
-    runtime::{context::Cx, gather::Gather, governor::PageWork, operation::Reply},
+    runtime::{
+        context::Cx,
+        gather::Gather,
+        governor::{PageWork, SHARE_ALL},
+        operation::Reply,
+    },
     storage::{
         Bounds, BucketId, Command, ScanResult, Table, Ticket,
         scan::{StoreRange, bucket_of},
@@ -30,6 +35,8 @@ use crate::{
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Pages shrink to their largest size divided by this number.
 const SHRINK_MAX: usize = 32;
+/// The same while either node has clients. Their requests wait while a page is hashed under the lock.
+const SHRINK_BESIDE_CLIENTS: usize = 4;
 /// Comparing this many records costs about as much as storing one.
 const COMPARISONS_PER_MERGE: usize = 4;
 
@@ -120,7 +127,7 @@ impl Fetcher {
         self.begun = now;
         if let Some(window) = &self.window
             && window.keys.contains(&self.unfetched.start)
-            && cx.replica.is_watching(&window.watch)
+            && cx.replica.watches.is_watching(&window.watch)
         {
             self.request_page(cx);
         } else {
@@ -178,6 +185,7 @@ impl Fetcher {
                 window.keys.end_before(successor(last));
             }
             cx.replica
+                .watches
                 .on_watch_scanned(&window.watch, &window.keys, records);
             if window.may_claim {
                 let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
@@ -256,7 +264,7 @@ impl Fetcher {
             Some(next) => self.unfetched.start = next.clone(),
             None => self.unfetched = StoreRange::empty(),
         }
-        self.resize_pages(cx);
+        self.resize_pages(cx, share);
         self.step = FetchStep::Paused;
         self.due = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
         Some(Page {
@@ -268,12 +276,18 @@ impl Fetcher {
         })
     }
 
-    fn resize_pages(&mut self, cx: &Cx<'_>) {
+    fn resize_pages(&mut self, cx: &Cx<'_>, source_share: u32) {
         let round_trip = cx.cluster.gossip.round_trip(self.source);
         let took = cx.now.mono.since(self.begun).saturating_sub(round_trip);
         let largest = cx.limits.transfer_page_bytes;
         self.page_bytes = if took < cx.limits.replica_limit_max / 4 {
-            (self.page_bytes * 2).min(largest)
+            let has_clients = source_share.min(cx.governor.background_share()) < SHARE_ALL;
+            let shrink = if has_clients {
+                SHRINK_BESIDE_CLIENTS
+            } else {
+                1
+            };
+            (self.page_bytes * 2).min(largest.div_ceil(shrink))
         } else {
             (self.page_bytes / 2).max(largest.div_ceil(SHRINK_MAX))
         };

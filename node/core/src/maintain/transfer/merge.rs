@@ -133,6 +133,7 @@ impl PageMerger {
         let mut merge = Merge::of(decoded, row.record, gc_epoch);
         merge.is_known_absent =
             cx.replica
+                .watches
                 .prove_absent(&page.watch, &cx.cluster.gaps, &key, &row.key);
         self.in_flight += 1;
         cx.submit_for(

@@ -10,7 +10,7 @@ use quorate_wire::JobProgress;
 
 use super::plan::{self, Reason};
 use crate::{
-    message::range::{PageRefusal, RangeKind, ReadRange, Row},
+    message::range::{PageAnnex, PageRefusal, RangeKind, ReadRange, Row},
     model::{
         key::successor,
         versions::tests::sample::{minter, put},
@@ -208,6 +208,40 @@ fn one_page_is_fetched_ahead_of_the_disk() {
     assert_eq!(*next_pull(&mut fixture).request.keys.tokens().start(), 4);
 }
 
+/// The receiver may have no clients of its own whose latency it could measure.
+#[test]
+fn a_transfer_pauses_while_its_source_has_little_time() {
+    for (granted, pauses) in [(1_000, false), (20, true)] {
+        let (mut fixture, first) = rebuilding();
+        answer(&mut fixture, &first, 1..2);
+        let pull = sent_pull(&mut fixture).unwrap();
+        let row = version(&fixture, 2, THEIRS, "theirs");
+        let mut page = fixture.current_transfer_page(vec![row.clone()]);
+        page.stop = Some(row.key);
+        if let Some(PageAnnex::Transfer { share, .. }) = &mut page.annex {
+            *share = granted;
+        }
+        fixture.send_page(&pull, Ok(page));
+        assert_eq!(sent_pull(&mut fixture).is_none(), pauses);
+    }
+}
+
+#[test]
+fn a_source_with_clients_grants_only_a_part_of_its_time() {
+    let mut fixture = Fixture::new(3);
+    for _ in 0..5 {
+        fixture.put("key", |write| write.w = Some(1));
+        fixture.pass(300);
+    }
+    let (_, mut pull) = rebuilding();
+    pull.request.keys = StoreRange::default();
+    let annex = fixture.own_page(&pull.request).unwrap().annex;
+    assert!(matches!(
+        annex,
+        Some(PageAnnex::Transfer { share: ..=500, .. })
+    ));
+}
+
 #[test]
 fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
     let (mut fixture, pull) = rebuilding();
@@ -224,9 +258,13 @@ fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
     let keys = [1, 2].map(|token| key(&fixture, token));
     let replica = &mut fixture.node.shared.replica;
     let watch = replica.watch(StoreRange::default());
-    replica.on_watch_scanned(&watch, &StoreRange::default(), &[]);
+    replica
+        .watches
+        .on_watch_scanned(&watch, &StoreRange::default(), &[]);
     assert_eq!(
-        keys.map(|key| replica.prove_absent(&watch, &[], &key, &key.store_key())),
+        keys.map(|key| replica
+            .watches
+            .prove_absent(&watch, &[], &key, &key.store_key())),
         [true, false]
     );
 }

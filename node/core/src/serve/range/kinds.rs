@@ -297,7 +297,7 @@ impl<'a> Projection<'a> {
                 row = comparable_row(cx, &key, value, *values);
             }
             RangeKind::Items { values, .. } => {
-                row = comparable_row(cx, &record_key()?, value, *values)
+                row = comparable_row(cx, &record_key()?, value, *values);
             }
             RangeKind::Index(_) => {}
             RangeKind::Changes(log) => {

@@ -433,7 +433,7 @@ impl RestoreArgs {
                 let outcome = apply.run(&record, &tally).await;
                 match &outcome {
                     Ok(RecordResult::Kept) | Err(_) => {
-                        checkpoint.left_out(number, outcome.as_ref().err())
+                        checkpoint.left_out(number, outcome.as_ref().err());
                     }
                     Ok(_) => checkpoint.written(number),
                 }

@@ -26,7 +26,7 @@ use crate::cli::{
 
 /// For how long an interrupted load can be resumed, and keeps writers out.
 const LEASE_MINUTES: u64 = 15;
-const RENEW_EVERY: Duration = Duration::from_secs(180);
+const RENEW_EVERY: Duration = Duration::from_mins(3);
 
 /// An import that replaces the contents of its bucket.
 pub(super) struct SwapRun<'a> {
@@ -53,7 +53,7 @@ impl SwapRun<'_> {
         admin.bucket(bucket).await?;
         let version = self.file_version();
         let source = self.source(version.is_some()).await?;
-        let lease = Duration::from_secs(60 * LEASE_MINUTES);
+        let lease = Duration::from_mins(LEASE_MINUTES);
         let load = self
             .insist(|| admin.begin_load(bucket, &source, lease))
             .await?;

@@ -119,7 +119,7 @@ impl RangeListing {
                     cursor,
                     last_token,
                     is_whole: false,
-                })
+                });
             }
         }
         page

@@ -117,7 +117,7 @@ impl Scan {
                 let key = RecordKey::parse(last);
                 let end = key
                     .as_ref()
-                    .map_or(self.depth.leaves(), |key| self.depth.leaf_of(key.token));
+                    .map_or_else(|| self.depth.leaves(), |key| self.depth.leaf_of(key.token));
                 let Some(key) = key.filter(|_| end == self.span.first) else {
                     return Reach::Through { end, blind: None };
                 };

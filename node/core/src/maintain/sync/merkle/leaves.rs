@@ -261,7 +261,7 @@ impl LeafScan {
                     // The section must lie within one of the peer's chunks.
                     let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
                     let around = open.find(|last| last.is_none_or(|last| start < last));
-                    if !around.is_some_and(|last| last.is_none_or(|last| end <= last)) {
+                    if around.is_none_or(|last| last.is_some_and(|last| last < end)) {
                         break;
                     }
                     self.add_to_chunk(end.clone(), sum, 0);
