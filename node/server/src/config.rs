@@ -114,9 +114,13 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_interval: Option<TimeSetting>,
     /// The free disk space below which the node accepts no new data. Deletes and
-    /// messages between replicas continue, down to the store's own reserve of 512 MiB.
+    /// messages between replicas continue, down to the store's own reserve of 16 times `table_size`.
     #[serde(default = "disk_free_min")]
     pub disk_free_min: SizeSetting,
+    /// The size of the store's files (SSTables). A large node needs large ones, because the engine stalls
+    /// with thousands. A data directory keeps the size with which it was created.
+    #[serde(default = "table_size")]
+    pub table_size: SizeSetting,
     /// The most that the scrub (the check of all stored records) reads in a second.
     #[serde(default = "scrub_per_second")]
     pub scrub_per_second: SizeSetting,
@@ -171,6 +175,10 @@ pub struct NodeConfig {
 /// The default is twice the store's own reserve, so that deletes and repairs still have room.
 const fn disk_free_min() -> SizeSetting {
     SizeSetting(1 << 30)
+}
+
+const fn table_size() -> SizeSetting {
+    SizeSetting(32 << 20)
 }
 
 /// The default reads a terabyte in a day and a half, and puts almost no load on a disk.
@@ -379,6 +387,16 @@ impl NodeConfig {
             .unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
     }
 
+    fn check_table_size(&self, problems: &mut Vec<String>) {
+        let size = self.table_size.0;
+        if !(table_size().0..=1 << 30).contains(&size) {
+            problems.push("table_size is 32MiB to 1GiB".to_owned());
+        } else if size > table_size().0 && self.disk_free_min.0 < 32 * size {
+            problems
+                .push("compactions need room: set disk_free_min to 32 times table_size".to_owned());
+        }
+    }
+
     fn check_threads(&self, problems: &mut Vec<String>) {
         if let Some(threads) = self
             .threads
@@ -501,6 +519,7 @@ impl NodeConfig {
         self.check_redis(&mut problems);
         self.check_dev_network(&mut problems);
         self.check_threads(&mut problems);
+        self.check_table_size(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
             Ok(())

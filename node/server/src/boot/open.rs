@@ -161,6 +161,8 @@ fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
 fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> FjallOptions {
     FjallOptions {
         open_files_max,
+        table_bytes: config.table_size.0,
+        disk_reserve_bytes: 16 * config.table_size.0,
         disk_low_bytes: config.disk_free_min.0,
         ..budget.store_options()
     }

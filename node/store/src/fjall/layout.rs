@@ -73,9 +73,9 @@ pub(super) fn gaps(
             bucket: (table == Table::Objects).then_some(bucket),
         })
     };
-    let [first, last] = [low, high].map(|key| bucket_of(store_key(key)));
-    if table != Table::Objects || (low[0] == high[0] && first == last) {
-        return gap_in(first).into_iter().collect();
+    let [lowest, highest] = [low, high].map(|key| bucket_of(store_key(key)));
+    if table != Table::Objects || (low[0] == high[0] && lowest == highest) {
+        return gap_in(lowest).into_iter().collect();
     }
     match buckets {
         Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),

@@ -145,7 +145,7 @@ fn cost(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, u
         match command {
             Command::Read { .. } | Command::ReadMany { .. } => reads += 1,
             Command::Write { writes, .. } => {
-                batches += usize::from(writes[0].table() != Table::Meta)
+                batches += usize::from(writes[0].table() != Table::Meta);
             }
             Command::Scan { .. } => {}
         }

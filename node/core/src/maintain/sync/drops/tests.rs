@@ -63,7 +63,7 @@ fn with_two_buckets() -> (Fixture, BucketId) {
 
 fn drop_small(fixture: &mut Fixture) {
     change_buckets(fixture, |catalogue| {
-        drop(catalogue.drop_bucket("small").unwrap())
+        drop(catalogue.drop_bucket("small").unwrap());
     });
 }
 
