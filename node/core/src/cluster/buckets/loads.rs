@@ -59,8 +59,8 @@ fn id_of(contents: &str) -> u64 {
 
 impl CatalogueEntry {
     /// Returns the hidden contents, each with its settings.
-    pub(super) fn hidden_contents(&self) -> impl Iterator<Item = (BucketId, Arc<BucketInfo>)> {
-        self.hidden.contents.iter().map(|(id, index_ids)| {
+    pub(super) fn hidden_contents(&self) -> Vec<(BucketId, Arc<BucketInfo>)> {
+        let contents = self.hidden.contents.iter().map(|(id, index_ids)| {
             let mut info = BucketInfo {
                 name: contents_name(&self.info.name, *id),
                 loads: None,
@@ -73,7 +73,8 @@ impl CatalogueEntry {
             info.sloppy = false;
             set_index_ids(&mut info, index_ids);
             (BucketId(*id), Arc::new(info))
-        })
+        });
+        contents.collect()
     }
 
     /// Serves the hidden contents of this name, and hides the others. Returns the name of those.

@@ -29,7 +29,10 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::cli::{bulk::record::BulkRecord, failure::Failure};
+use crate::cli::{
+    bulk::record::{BulkRecord, BulkSibling},
+    failure::Failure,
+};
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 1_024;
@@ -88,13 +91,42 @@ pub(crate) struct ImportLine {
     /// The number of the line, from 1.
     pub(crate) number: u64,
     pub(crate) key: Name,
+    /// Empty in a record.
     pub(crate) value: Bytes,
+    /// The values of a record. Its text is not kept, because that may be six times as long.
+    pub(crate) siblings: Vec<BulkSibling>,
 }
 
 impl ImportLine {
+    pub(super) const fn of_value(number: u64, key: Name, value: Bytes) -> Self {
+        Self {
+            number,
+            key,
+            value,
+            siblings: Vec::new(),
+        }
+    }
+
+    pub(super) fn of_record(number: u64, record: BulkRecord) -> Self {
+        Self {
+            number,
+            key: record.key,
+            value: Bytes::new(),
+            siblings: record.siblings,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let siblings = self
+            .siblings
+            .iter()
+            .map(|sibling| size_of::<BulkSibling>() + sibling.value.len());
+        self.key.bytes() + self.value.len() + siblings.sum::<usize>()
+    }
+
     /// Returns about how much memory the line takes, in KiB.
     pub(crate) fn kib(&self) -> u32 {
-        u32::try_from(1 + (self.key.bytes() + self.value.len()) / 1024).unwrap_or(u32::MAX)
+        u32::try_from(1 + self.bytes() / 1024).unwrap_or(u32::MAX)
     }
 
     /// Returns a hash of the key and the sort key.
@@ -144,7 +176,7 @@ impl LineSender {
     /// Queues a line, and blocks until there is room to read another.
     pub(super) fn send(&mut self, line: LineResult) {
         self.bytes += match &line {
-            Ok(Ok(line)) => line.key.bytes() + line.value.len(),
+            Ok(Ok(line)) => line.bytes(),
             Ok(Err(bad)) => bad.message.len(),
             Err(_) => 0,
         };
@@ -157,11 +189,8 @@ impl LineSender {
         }
     }
 
-    fn send_parsed(&mut self, number: u64, parsed: Result<(Name, Bytes), String>) {
-        self.send(Ok(match parsed {
-            Ok((key, value)) => Ok(ImportLine { number, key, value }),
-            Err(message) => Err(BadLine { number, message }),
-        }));
+    fn send_parsed(&mut self, number: u64, parsed: Result<ImportLine, String>) {
+        self.send(Ok(parsed.map_err(|message| BadLine { number, message })));
     }
 
     /// False once the import has stopped.
@@ -231,7 +260,7 @@ impl LineReader {
                 if blank {
                     continue;
                 }
-                self.parse(line.into())
+                self.parse(number, line.into())
             };
             sender.send_parsed(number, parsed);
         }
@@ -299,7 +328,8 @@ impl LineReader {
             } else if has_row {
                 read.store(bytes_before + end.byte(), Ordering::Relaxed);
                 let parsed = text_row(&names, &cells).and_then(|row| {
-                    Ok((
+                    Ok(ImportLine::of_value(
+                        number,
                         name_in(&names, &row, key, sort)?,
                         object(&names, &row, &numbers)?,
                     ))
@@ -319,7 +349,7 @@ impl LineReader {
             return Err(utf16());
         }
         let mut lines = first.split(|byte| *byte == b'\r');
-        let is_line = |part: &[u8]| self.parse(Bytes::copy_from_slice(part)).is_ok();
+        let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
         if !newline && lines.next().is_some_and(is_line) && lines.next().is_some_and(is_line) {
             return Err(Failure::usage(
                 "the lines of the input end with CR alone, which is not read; nothing was \
@@ -329,7 +359,7 @@ impl LineReader {
         Ok(())
     }
 
-    fn parse(&self, line: Bytes) -> Result<(Name, Bytes), String> {
+    fn parse(&self, number: u64, line: Bytes) -> Result<ImportLine, String> {
         let key = match (self.format, &self.field) {
             (LineFormat::Jsonl, Some(field)) => {
                 let sort = self
@@ -343,18 +373,23 @@ impl LineReader {
                 let record = BulkRecord::parse(&line);
                 let advice = "this is no line of an export; for other JSON, --key names the field \
                               that contains the key";
-                record.map_err(|error| format!("{advice}: {error}"))?.key
+                let record = record.map_err(|error| format!("{advice}: {error}"))?;
+                return Ok(ImportLine::of_record(number, record));
             }
             (LineFormat::Tsv | LineFormat::Csv, _) => {
                 let tab = line.iter().position(|byte| *byte == b'\t');
                 let tab = tab.ok_or("there is no tab between key and value")?;
                 return match line.slice(..tab) {
                     key if key.is_empty() => Err("the key is empty".to_owned()),
-                    key => Ok((Name::plain(key), line.slice(tab + 1..))),
+                    key => Ok(ImportLine::of_value(
+                        number,
+                        Name::plain(key),
+                        line.slice(tab + 1..),
+                    )),
                 };
             }
         };
-        Ok((key, line))
+        Ok(ImportLine::of_value(number, key, line))
     }
 }
 

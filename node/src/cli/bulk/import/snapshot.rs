@@ -165,11 +165,7 @@ fn line(number: u64, record: SnapshotRecord) -> ImportLine {
             content_type: None,
         }],
     };
-    ImportLine {
-        number,
-        value: record.to_line().into(),
-        key: record.key,
-    }
+    ImportLine::of_record(number, record)
 }
 
 fn unreadable(error: SnapshotError) -> Failure {

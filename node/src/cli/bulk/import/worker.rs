@@ -187,7 +187,10 @@ impl ImportWorker {
             return self.set_counter(apply, line).await.map(|_| FirstWrite::Yes);
         }
         if let Some(apply) = &self.apply {
-            let record = BulkRecord::parse(&line.value).map_err(Failure::usage)?;
+            let record = BulkRecord {
+                key: line.key.clone(),
+                siblings: line.siblings.clone(),
+            };
             if matches!(
                 apply.run(&record, &self.tally).await?,
                 RecordResult::Expired
@@ -326,6 +329,7 @@ mod tests {
             number: 1,
             key: key.into(),
             value: value.into(),
+            siblings: Vec::new(),
         };
         let id = operation(b"b", &line("k", "v"), None);
         let again = ImportLine {
