@@ -13,7 +13,7 @@ use quorate_core::{
 };
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
-    BucketInfo, ErrorCode, Request, Response,
+    BucketInfo, ErrorCode, Limit, Request, Response,
     bulk_load::{KeptContents, contents_name},
 };
 
@@ -178,6 +178,20 @@ impl World {
             (Request::Put(write), Response::Written(reply)) if write.bucket == BUCKET => {
                 oracle.has_written = true;
                 oracle.is_traced(newest, &reply.context)
+            }
+            (Request::Put(write), Response::Error(error)) if write.bucket == BUCKET => {
+                // Clocks stay wrong after the faults. A node looks at them only if no load stops the write.
+                let lacks_time = matches!(
+                    error.limit,
+                    Some(Limit::ClocksCompared | Limit::ClockSkew | Limit::FutureDate)
+                );
+                let are_wrong = self.options.classes.clock && self.options.may_be_wrong(1);
+                oracle.has_written |= excuse_if(
+                    !self.faulty && lacks_time && are_wrong,
+                    PROMISE,
+                    "most nodes have wrong clocks",
+                );
+                true
             }
             (Request::Get(_) | Request::Keys(_), Response::Error(error)) => {
                 matches!(error.code, ErrorCode::Unavailable | ErrorCode::Overloaded)

@@ -168,6 +168,7 @@ impl Parts {
                 self.rebalance
                     .transfers
                     .on_page_stored(&mut shared.cx(), transfer, bytes, next);
+                self.sync.rebuild.on_page_stored(shared.cluster.now.mono);
             }
             InternalEvent::Pulled(handle) => {
                 self.rebalance

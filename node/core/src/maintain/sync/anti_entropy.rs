@@ -14,6 +14,7 @@ mod layout;
 mod merger;
 mod mover;
 mod question;
+mod rebuild;
 mod reports;
 mod session;
 mod trees;
@@ -31,6 +32,7 @@ use quorate_wire::{JobProgress, Limit};
 use self::{
     answer::PendingAnswer,
     layout::{Layout, PairKey},
+    rebuild::RebuildWatch,
     session::{Session, SessionStatus},
     trees::Trees,
 };
@@ -87,6 +89,7 @@ struct Pair {
 pub(crate) struct AntiEntropy {
     pub(crate) forest: Forest,
     pub(crate) sections: Sections,
+    pub(crate) rebuild: RebuildWatch,
     layout: Layout,
     pairs: BTreeMap<PairKey, Pair>,
     sessions: BTreeMap<u64, Session>,
@@ -121,6 +124,7 @@ impl AntiEntropy {
                 Hasher::new(&cluster.context_key, cluster.me),
                 cluster.limits.chunk_records,
             ),
+            rebuild: RebuildWatch::default(),
             layout: Layout::default(),
             pairs: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -198,6 +202,9 @@ impl AntiEntropy {
         );
         if !self.forest.is_built() {
             return;
+        }
+        if self.rebuild.is_progressing(cx) {
+            return self.sessions.clear();
         }
         self.sessions
             .retain(|_, session| self.forest.is_comparable(session.placement));
@@ -466,7 +473,7 @@ impl AntiEntropy {
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::OtherRing
-        } else if self.forest.is_comparable(*placement) {
+        } else if self.forest.is_comparable(*placement) && !self.rebuild.is_progressing(cx) {
             TreeReadiness::Ready
         } else {
             TreeReadiness::Building

@@ -4,10 +4,11 @@
 //! each page tells how wide the next ranges may be to fit into one page each.
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use quorate_client::{Cursor, Error, Keys, tools};
 use quorate_core::{cursor_position, listing_cursor, message::BucketId, storage::RecordKey};
-use quorate_wire::KeysReply;
+use quorate_wire::{ErrorCode, KeysReply};
+use tokio::task::{JoinHandle, yield_now};
 
 use crate::cli::{bulk::retry::Attempts, failure::Failure};
 
@@ -28,7 +29,7 @@ pub(super) struct RangeListing {
     bucket: BucketId,
     /// The range before those in `requests`, if it needs another request.
     unfinished: Option<TokenRange>,
-    requests: FuturesOrdered<BoxFuture<'static, RangeAnswer>>,
+    requests: FuturesOrdered<JoinHandle<RangeAnswer>>,
     /// Where the next new range begins; `None` if the ranges have reached the last token.
     unplanned: Option<Bytes>,
     /// The number of tokens in a new range.
@@ -68,7 +69,10 @@ impl RangeListing {
             {
                 self.requests.push_back(request(keys, limit, range));
             }
-            match self.requests.next().await {
+            // The new requests must leave now, or the nodes would idle while pages wait here.
+            yield_now().await;
+            let answer = self.requests.next().await.transpose();
+            match answer.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
                 None => return Ok(None),
                 Some((range, limit, Ok(page))) => {
                     return Ok(Some(self.accept(&range, limit, page)));
@@ -126,11 +130,11 @@ impl RangeListing {
     }
 }
 
-fn request(keys: &Keys, limit: u32, range: TokenRange) -> BoxFuture<'static, RangeAnswer> {
+fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeAnswer> {
     let keys = tools::through_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());
-    Box::pin(async move { (range, limit, tools::page(&keys).await) })
+    tokio::spawn(async move { (range, limit, tools::page(&keys).await) })
 }
 
 /// Returns the token at which a listing's cursor stands; zero for the empty one.
