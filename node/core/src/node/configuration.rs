@@ -18,6 +18,7 @@ impl Parts {
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
         let before = shared.cluster.adopt_config(config);
+        shared.replica.set_tree_depth(shared.cluster.tree_depth());
         self.derived().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_stamp_lease();
