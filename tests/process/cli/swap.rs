@@ -86,6 +86,19 @@ fn bad_input_changes_nothing_and_a_killed_load_goes_on() {
     write_file(&dev, "long", 1_500, "");
     assert_eq!(dev.run(&swap("bad")).json["errors"][0]["line"], 4);
     dev.refused(2, "invalid_argument", &swap("empty"));
+    let expired = json!({ "key": "k", "siblings": [{ "value": "v", "expires_at_ms": 1 }] });
+    write_file(&dev, "expired", 0, &format!("{expired}\n"));
+    dev.refused(
+        2,
+        "invalid_argument",
+        &words("import default expired --swap"),
+    );
+    fs::write(
+        dev.dir.path().join("cut"),
+        [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3],
+    )
+    .unwrap();
+    assert!(!dev.output(&swap("cut")).status.success());
     assert_eq!((loads(&dev), keys_in(&dev, "default")), (Value::Null, 1));
     dev.ok(&words("bucket create locks --mode strong"));
     dev.refused(

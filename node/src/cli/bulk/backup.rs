@@ -354,7 +354,7 @@ impl BucketCopy {
                 return Ok(manifest);
             }
             note(&format!(
-                "bucket {name} was created again, and is copied anew"
+                "bucket {name} was swapped or created again, and is copied anew"
             ));
         }
     }

@@ -335,7 +335,17 @@ impl BucketCommand {
             }
             Self::Rollback { name } => {
                 let (bucket, contents) = bucket_and_contents(name);
-                client.admin().roll_back(bucket, contents).await?
+                let info = client.admin().roll_back(bucket, contents).await?;
+                if info
+                    .kept()
+                    .iter()
+                    .any(|kept| kept.previous && kept.may_have_late_writes)
+                {
+                    note(
+                        "a node that is out of reach serves the replaced contents until it is back",
+                    );
+                }
+                info
             }
             Self::CancelLoad { name } => {
                 let info = client.admin().bucket(name).await?;
@@ -352,7 +362,7 @@ impl BucketCommand {
             }
             Self::Free { yes: false, .. } => {
                 return Err(Failure::usage(
-                    "this deletes the kept contents for good; add --yes to confirm",
+                    "this deletes the kept contents for good, with any late writes; add --yes to confirm",
                 ));
             }
             Self::Free { name, yes: true } => free(client, name).await?,

@@ -132,9 +132,9 @@ impl SwapRun<'_> {
         if report.exit != 0 {
             return Ok((report, None));
         }
-        if report.json["imported"] == 0 {
+        if report.json["imported"] == 0 || report.json["imported"] == report.json["expired"] {
             return Err(Failure::usage(
-                "the input is empty, as that of a failed job would be",
+                "the input is empty or has all expired, as that of a failed job would be",
             ));
         }
         if self.file_version() != version {
@@ -190,7 +190,9 @@ impl SwapRun<'_> {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
-        if exit == ErrorCode::InvalidArgument.exit_code() || self.file_version().is_none() {
+        // A file that cannot be read, such as a truncated archive, is an internal error.
+        let bad_input = [ErrorCode::InvalidArgument, ErrorCode::Internal].map(ErrorCode::exit_code);
+        if bad_input.contains(&exit) || self.file_version().is_none() {
             // The next request shows whether this one has worked.
             let _ = admin.cancel_load(bucket, load).await;
         }
