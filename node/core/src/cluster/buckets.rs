@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_ring::{
-    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Phase, Placement, Ring,
+    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Phase, Placement, Ring, RingEpoch,
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, BucketPlacement, ErrorBody, ErrorCode, IndexInfo, Limit, Mode,
@@ -30,12 +30,14 @@ use quorate_wire::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-pub use self::settings::{check_name, check_quorum};
-use self::{
-    loads::Hidden,
-    settings::{apply_options, check_index, check_options, check_settings},
+pub use self::settings::{
+    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_name, check_quorum,
 };
-use super::floors::{FLOOR_MAX, VersionHistory};
+use self::settings::{
+    POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings, invalid,
+    truncate_name,
+};
+use super::floors::VersionHistory;
 use crate::{
     message::BucketId,
     model::{
@@ -49,16 +51,6 @@ use crate::{
 
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 1_024;
-/// Maximum length of a bucket name in bytes.
-pub const BUCKET_NAME_BYTES_MAX: usize = 64;
-/// The highest value to which a bucket's limit on the size of a value (`value_bytes_max`) can be set.
-pub const VALUE_BYTES_MAX: u32 = 4 << 20;
-/// The highest value to which a bucket's limit on the siblings of a key (`siblings_max`) can be set.
-pub const SIBLINGS_MAX: u32 = 1_000;
-/// Maximum number of indexes of one bucket.
-pub const INDEXES_MAX: usize = 8;
-/// Maximum length of the JSON pointer of an index, in bytes.
-const POINTER_BYTES_MAX: usize = 256;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
 
@@ -106,6 +98,17 @@ impl Bucket {
             ErrorBody::new(ErrorCode::UnknownIndex, message)
         })
     }
+}
+
+/// What clients do not see of a bucket's loads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Hidden {
+    /// The id of each hidden contents, and the ids of its indexes by name.
+    contents: BTreeMap<u64, BTreeMap<String, u64>>,
+    /// The epoch that has stopped writes, while its confirmation can still be recorded.
+    stopped_in: Option<RingEpoch>,
+    /// The ticket of the load whose swap has brought the served contents.
+    swapped_by: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,10 +240,6 @@ fn apply_placement(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
         id: placement,
         rule: rule.clone(),
     });
-}
-
-fn invalid(message: impl Into<String>) -> ErrorBody {
-    ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
 impl Catalogue {
@@ -736,10 +735,6 @@ impl Catalogue {
             ..Self::of(encoded.entries, encoded.made)
         })
     }
-}
-
-fn truncate_name(name: &str) -> String {
-    name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
 }
 
 mod history;

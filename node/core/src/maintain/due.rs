@@ -25,7 +25,7 @@ use quorate_gossip::Instant;
 use quorate_wire::Limit;
 
 use self::{
-    build::Build,
+    build::{Build, PAGE_BYTES},
     cursor::Cursor,
     rules::{horizon, is_done_here, is_strong, needs},
 };
@@ -46,8 +46,6 @@ use crate::{
     },
 };
 
-/// A step takes no more records once they have this many bytes.
-const PAGE_BYTES: usize = 1 << 20;
 /// A scan passes about this many of the engine's markers for deleted rows.
 const MARKERS_MAX: usize = 16_384;
 /// How often a task without work looks at the time. That reads nothing.

@@ -47,7 +47,6 @@ use self::{
     left_out::LeftOut,
     lines::{LineFormat, LineReader, LineResult, unzipped},
     snapshot::SnapshotFile,
-    swap::SwapRun,
     worker::{ImportWorker, LineSource, QueuedLine},
 };
 use super::{
@@ -165,15 +164,7 @@ impl ImportArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         if self.swap {
-            return Box::pin(
-                SwapRun {
-                    args: self,
-                    client,
-                    retry_for,
-                }
-                .run(out),
-            )
-            .await;
+            return Box::pin(self.run_with_swap(client, retry_for, out)).await;
         }
         let bucket = client.admin().bucket(&self.bucket).await;
         let bucket = bucket.map_err(|error| self.with_advice(error.into()))?;

@@ -19,26 +19,14 @@ use quorate_wire::{
         BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
     },
 };
-use serde::{Deserialize, Serialize};
 
-use super::{Bucket, Catalogue, CatalogueEntry, invalid, truncate_name};
+use super::{Bucket, Catalogue, CatalogueEntry, Hidden, invalid, truncate_name};
 use crate::{message::BucketId, model::versions::mode};
 
 /// The most contents that a bucket keeps.
 const KEPT_MAX: usize = 4;
 const SOURCE_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
-
-/// What clients do not see of a bucket's loads.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Hidden {
-    /// The id of each hidden contents, and the ids of its indexes by name.
-    contents: BTreeMap<u64, BTreeMap<String, u64>>,
-    /// The epoch that has stopped writes, while its confirmation can still be recorded.
-    stopped_in: Option<RingEpoch>,
-    /// The ticket of the load whose swap has brought the served contents.
-    swapped_by: Option<u64>,
-}
 
 impl Hidden {
     pub(super) fn is_unused(&self) -> bool {

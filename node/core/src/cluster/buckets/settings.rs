@@ -1,12 +1,27 @@
 //! Checks the names, settings and indexes of buckets.
 
-use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, IndexInfo};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo};
 
-use super::{
-    BUCKET_NAME_BYTES_MAX, FLOOR_MAX, INDEXES_MAX, POINTER_BYTES_MAX, SIBLINGS_MAX,
-    VALUE_BYTES_MAX, invalid, truncate_name,
-};
-use crate::model::versions::mode;
+use crate::{cluster::floors::FLOOR_MAX, model::versions::mode};
+
+/// Maximum length of a bucket name in bytes.
+pub const BUCKET_NAME_BYTES_MAX: usize = 64;
+/// Maximum number of indexes of one bucket.
+pub const INDEXES_MAX: usize = 8;
+/// Maximum length of the JSON pointer of an index, in bytes.
+pub(super) const POINTER_BYTES_MAX: usize = 256;
+/// The highest value to which a bucket's limit on the siblings of a key (`siblings_max`) can be set.
+pub const SIBLINGS_MAX: u32 = 1_000;
+/// The highest value to which a bucket's limit on the size of a value (`value_bytes_max`) can be set.
+pub const VALUE_BYTES_MAX: u32 = 4 << 20;
+
+pub(super) fn invalid(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
+pub(super) fn truncate_name(name: &str) -> String {
+    name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
+}
 
 /// Checks the name of a bucket. The error says which names are valid.
 pub fn check_name(name: &str) -> Result<(), ErrorBody> {

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{PAGE_BYTES, rules::needs};
+use super::rules::needs;
 use crate::{
     cluster::Cluster,
     model::key::successor,
@@ -19,6 +19,9 @@ use crate::{
     runtime::{context::Cx, derived::Maintenance},
     storage::{Bounds, BucketId, RecordKey, Table, Write, due},
 };
+
+/// A step takes no more records once they have this many bytes.
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// Which records have their rows: one of the constants, or else the [`hash_counter_owners`] for which all do.
 type Built = u64;

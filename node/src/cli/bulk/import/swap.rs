@@ -28,16 +28,33 @@ use crate::cli::{
 const LEASE_MINUTES: u64 = 15;
 const RENEW_EVERY: Duration = Duration::from_mins(3);
 
+impl ImportArgs {
+    /// Runs `import --swap`, and returns the exit code.
+    pub(super) async fn run_with_swap(
+        &self,
+        client: &Client,
+        retry_for: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let run = SwapRun {
+            args: self,
+            client,
+            retry_for,
+        };
+        run.run(out).await
+    }
+}
+
 /// An import that replaces the contents of its bucket.
-pub(super) struct SwapRun<'a> {
-    pub(super) args: &'a ImportArgs,
-    pub(super) client: &'a Client,
-    pub(super) retry_for: Option<Duration>,
+struct SwapRun<'a> {
+    args: &'a ImportArgs,
+    client: &'a Client,
+    retry_for: Option<Duration>,
 }
 
 impl SwapRun<'_> {
     /// Loads the file, and swaps if every line was acknowledged. Returns the exit code.
-    pub(super) async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
+    async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         // A mistyped name must not replace an open load.
