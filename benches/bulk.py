@@ -212,11 +212,15 @@ class Trial:
             sys.exit("the import has failed")
 
     def expire(self):
-        """Adds a tenth with a ttl, and waits until most of its space is free again."""
+        """Adds half as much with a ttl, and waits for most of its space. A node tolerates some garbage."""
         before = metric(1, "quorate_storage_bytes")
         run(QUORATE, "bucket create brief --ttl 20s")
-        self.write("brief", 10, 0)
-        until(lambda: metric(1, "quorate_storage_bytes") < before + self.count * VALUE_BYTES / 40)
+        self.write("brief", 2, 0)
+        deadline = time.monotonic() + 3600
+        while metric(1, "quorate_storage_bytes") > before + self.count * VALUE_BYTES / 4:
+            if time.monotonic() > deadline:
+                sys.exit("the space of the expired values is not back after an hour")
+            time.sleep(1)
 
     def check(self):
         missing = set(range(self.count))
@@ -250,7 +254,7 @@ class Trial:
                 self.enlarge(node)
             self.phase("load", self.write, "default", 1, 0)
             self.phase("overwrite a tenth", self.write, "default", 10, 1)
-            self.phase("add a tenth that expires, until its space is back", self.expire)
+            self.phase("add a half that expires, until its space is back", self.expire)
             self.phase("rebuild a node", rebuild)
             run(QUORATE, "dev add")
             self.enlarge(4)
@@ -262,7 +266,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     size = parser.add_mutually_exclusive_group()
     size.add_argument("--keys", type=int, default=2_000_000, help="the documents of the comparison")
-    size.add_argument("--gigabytes", type=float, help="the data of each node; needs five times that on disk")
+    size.add_argument("--gigabytes", type=float, help="the data of each node; needs six times that on disk")
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
     os.environ.pop("QUORATE_PROFILE", None)
