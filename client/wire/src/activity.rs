@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A report holds this many bytes of a key or a name. Keys that begin with the same bytes count as one.
+/// A report holds this many bytes of a key, a name or a message. `…` and a hash stand for the rest.
 pub const SHOWN_BYTES_MAX: usize = 256;
 /// The most requests in a [`SlowReport`].
 pub const SLOW_REQUESTS_MAX: u32 = 1_000;
@@ -87,6 +87,8 @@ pub struct SlowRequest {
     pub waited_for: Vec<String>,
     /// The code of its error, or `cancelled`.
     pub error: Option<String>,
+    /// The message of its error, if the cluster is at fault.
+    pub message: Option<String>,
 }
 
 /// Slow and failed requests of the last 15 minutes.

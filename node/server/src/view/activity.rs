@@ -18,7 +18,7 @@ pub fn per_second(per_minute: u64) -> f64 {
 /// Where the load of the cluster goes. Each list begins with its highest figure.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct TopView<'a> {
-    /// The busiest keys of the last 5 to 10 seconds. Only their first 256 bytes are shown.
+    /// The busiest keys of the last 5 to 10 seconds. Beyond 256 bytes, `…` and a hash stand for the rest of a key.
     keys: Vec<BusyKeyView<'a>>,
     buckets: Vec<BusyBucketView<'a>>,
     users: Vec<BusyUserView<'a>>,
@@ -115,6 +115,9 @@ struct SlowRequestView<'a> {
     /// The code of the error, or `cancelled`.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a str>,
+    /// The message of the error, if the cluster is at fault.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<&'a str>,
 }
 
 impl<'a> SlowView<'a> {
@@ -135,6 +138,7 @@ impl<'a> SlowView<'a> {
             seconds: request.micros as f64 / 1e6,
             waited_for: &request.waited_for,
             error: request.error.as_deref(),
+            message: request.message.as_deref(),
         };
         Self {
             requests: report.requests.iter().map(view).collect(),

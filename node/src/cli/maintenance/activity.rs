@@ -18,6 +18,7 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         output::Out,
+        quoting::show_key,
         table::{
             Column::{Left, LeftIfUsed, Right},
             abridged, table,
@@ -74,7 +75,7 @@ impl SlowArgs {
 
 /// Escapes and shortens what a client has chosen.
 fn cell(bytes: impl AsRef<[u8]>) -> String {
-    let text = show_value(bytes.as_ref());
+    let text = show_key(bytes.as_ref());
     match text.char_indices().nth(CELL_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
@@ -159,22 +160,90 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
         table(columns, report.requests.iter().map(row))
     };
     lines.extend(causes_line(&report.requests));
+    lines.extend(message_lines(&report.requests));
     lines.extend(silent_line(&report.silent));
     lines
 }
 
-/// Returns a line with the total time of the requests that have waited for each replica or disk.
+/// Returns the latest message of each error code.
+fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
+    let mut requests: Vec<_> = requests.iter().collect();
+    requests.sort_by_key(|request| request.ended_ms);
+    let mut latest = BTreeMap::new();
+    for request in requests {
+        if let (Some(code), Some(message)) = (&request.error, &request.message) {
+            let message = show_value(message.as_bytes());
+            latest.insert(code, format!("latest {code}, on {}: {message}", request.node));
+        }
+    }
+    latest.into_values().collect()
+}
+
+/// Returns a line with the total time of the requests that have waited for each replica or disk. It leaves
+/// out a coordinator that has only waited for others, and each cause with under a tenth of the worst time.
 fn causes_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {
-        for cause in &request.waited_for {
+        let has_waited_too = |cause: &String| {
+            requests.iter().any(|other| {
+                other.node == *cause
+                    && other.forwarded_by.as_ref() == Some(&request.node)
+                    && other.micros >= request.micros / 4
+                    && !other.waited_for.is_empty()
+            })
+        };
+        for cause in request.waited_for.iter().filter(|it| !has_waited_too(it)) {
             *totals.entry(cause).or_default() += Duration::from_micros(request.micros);
         }
     }
     let mut totals: Vec<_> = totals.into_iter().collect();
     totals.sort_by_key(|(_, total)| Reverse(*total));
+    let worst = totals.first()?.1;
+    totals.retain(|(_, total)| *total >= worst / 10);
     let describe =
         |(cause, total): (&str, Duration)| format!("{cause} ({:.2} s)", total.as_secs_f64());
     let causes: Vec<_> = totals.into_iter().map(describe).collect();
-    (!causes.is_empty()).then(|| format!("waited longest for {}", abridged(&causes, 3)))
+    Some(format!("waited longest for {}", abridged(&causes, 3)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waited(node: &str, cause: &str, ms: u64) -> SlowRequest {
+        SlowRequest {
+            node: node.to_owned(),
+            waited_for: vec![cause.to_owned()],
+            micros: 1_000 * ms,
+            ..SlowRequest::default()
+        }
+    }
+
+    #[test]
+    fn the_summary_blames_no_healthy_node() {
+        let coordinated = SlowRequest {
+            forwarded_by: Some("n1".to_owned()),
+            ..waited("n2", "n3", 2_000)
+        };
+        let requests = [waited("n1", "n2", 2_000), coordinated, waited("n4", "n1", 12)];
+        assert_eq!(causes_line(&requests).unwrap(), "waited longest for n3 (2.00 s)");
+    }
+
+    #[test]
+    fn a_quick_refusal_is_explained_by_its_latest_message() {
+        let refused = |ended_ms, message: &str| SlowRequest {
+            node: "n1".to_owned(),
+            ended_ms,
+            error: Some("unavailable".to_owned()),
+            message: Some(message.to_owned()),
+            ..SlowRequest::default()
+        };
+        let lines = message_lines(&[refused(2, "n3\nis down"), refused(1, "older")]);
+        assert_eq!(lines, [r"latest unavailable, on n1: n3\nis down"]);
+    }
+
+    #[test]
+    fn an_escaped_key_differs_from_a_key_with_a_backslash() {
+        assert_ne!(cell("a\n"), cell(r"a\n"));
+    }
 }

@@ -124,7 +124,7 @@ impl DocumentClients {
             write.open -= u32::from(error.code != ErrorCode::UnknownOutcome);
             has_context = write.context.is_some();
         }
-        let is_expected = if error.code == ErrorCode::Stale {
+        let is_expected = if matches!(error.code, ErrorCode::Stale | ErrorCode::Conflict) {
             excuse_if(
                 has_context,
                 PROMISE,

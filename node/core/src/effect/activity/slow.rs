@@ -73,6 +73,7 @@ impl SlowLog {
                 micros,
                 waited_for: timeline.waited_for().into_iter().map(&cause).collect(),
                 error: timeline.error().map(str::to_owned),
+                message: timeline.message.clone(),
             }
         };
         let kept = self.0.iter().flatten();

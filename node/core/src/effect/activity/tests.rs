@@ -94,7 +94,7 @@ fn one_large_value_is_remembered_among_many_others() {
 fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
     let mut activity = Activity::new(node(1));
     let got = Response::Got(GetReply::default());
-    let error = |code| Response::Error(ErrorBody::new(code, ""));
+    let error = |code| Response::Error(ErrorBody::new(code, "why"));
     let refused = error(ErrorCode::Overloaded);
     let conflict = error(ErrorCode::Conflict);
     serve(&mut activity, Duration::ZERO, 2_000, "very", &got);
@@ -107,6 +107,7 @@ fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
     }
     let now = Duration::from_secs(200);
     let three = slow_requests(&activity, now, 3);
+    assert_eq!(three[2].message.as_deref(), Some("why"));
     let keys: Vec<_> = three.into_iter().map(|request| request.key).collect();
     assert_eq!(keys, ["very", "slightly", "failed"]);
     let all = slow_requests(&activity, now, u32::MAX);
@@ -126,11 +127,10 @@ fn a_request_without_an_answer_is_forgotten() {
 }
 
 #[test]
-fn a_long_key_is_cut_between_two_characters() {
-    assert_eq!(
-        &label("€".repeat(99).as_bytes())[..],
-        "€".repeat(85).as_bytes()
-    );
-    assert_eq!(label(&[0x80; 999]).len(), 256);
+fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
+    let shown = "€".repeat(85) + "…";
+    assert!(label("€".repeat(99).as_bytes()).starts_with(shown.as_bytes()));
+    assert_eq!(label(&[0x80; 999]).len(), 256 + "…01234567".len());
+    assert_ne!(label(&[b'k'; 300]), label(&[b'k'; 301]));
     assert_eq!(&label(b"short")[..], b"short");
 }

@@ -10,6 +10,7 @@ use quorate_wire::{
     activity::SHOWN_BYTES_MAX,
 };
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     effect::api::Moment,
@@ -22,11 +23,18 @@ const CALLS_MAX: usize = 128;
 /// The first bytes of a key or a name. It is a copy, because a slice would keep the memory of its request.
 pub(crate) type Label = SmallVec<[u8; 36]>;
 
-/// Cuts `bytes` to [`SHOWN_BYTES_MAX`]. Text stays valid UTF-8.
+/// Cuts `bytes` to [`SHOWN_BYTES_MAX`]. Text stays valid UTF-8. A hash keeps apart the keys that differ only
+/// behind the cut.
 pub(super) fn label(bytes: &[u8]) -> Label {
+    if bytes.len() <= SHOWN_BYTES_MAX {
+        return Label::from_slice(bytes);
+    }
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
     let end = (SHOWN_BYTES_MAX - 3..=SHOWN_BYTES_MAX).rfind(is_boundary);
-    Label::from_slice(&bytes[..end.unwrap_or(SHOWN_BYTES_MAX).min(bytes.len())])
+    let rest = format!("…{:08x}", xxh3_64(bytes) >> 32);
+    [&bytes[..end.unwrap_or(SHOWN_BYTES_MAX)], rest.as_bytes()]
+        .concat()
+        .into()
 }
 
 pub(super) fn text(label: &[u8]) -> String {
@@ -194,6 +202,8 @@ pub struct Timeline {
     /// Present if the request is traced.
     pub trace: Option<Trace>,
     error: Option<ErrorCode>,
+    /// The message of a failure. It alone explains a quick refusal, which has waited for nobody.
+    pub(super) message: Option<String>,
     pub(super) is_cancelled: bool,
     /// True if `top` has counted this request itself, and not only as one of many.
     pub(super) is_sampled: bool,
@@ -209,6 +219,7 @@ impl Timeline {
             calls: SmallVec::new(),
             trace: None,
             error: None,
+            message: None,
             is_cancelled: false,
             is_sampled: false,
         }
@@ -244,10 +255,13 @@ impl Timeline {
         }
     }
 
-    pub(super) const fn end(&mut self, now: Instant, response: &Response) {
+    pub(super) fn end(&mut self, now: Instant, response: &Response) {
         self.ended = now;
         if let Response::Error(error) = response {
             self.error = Some(error.code);
+            self.message = self
+                .has_failed()
+                .then(|| text(&label(error.message.as_bytes())));
         }
     }
 

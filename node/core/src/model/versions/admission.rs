@@ -107,6 +107,8 @@ pub(crate) enum Refusal {
     CounterFull,
     /// The write needs something that its context has seen, and this replica does not hold.
     BehindContext,
+    /// A document has changed since it was read, and nothing tells which fields the put itself changes.
+    Overtaken,
     /// The context of a counter's delete was read before the last vote on a fold.
     OutdatedContext,
     EqualDotsDiffer,

@@ -126,6 +126,13 @@ impl WriteOp {
                      was applied. Read it again, and use that context"
                 ),
             ),
+            Refusal::Overtaken => (
+                ErrorCode::Conflict,
+                format!(
+                    "another writer has changed fields of key {key} that the context has seen; nothing \
+                     was applied. Read it again, and use that context"
+                ),
+            ),
             Refusal::OutdatedContext if self.write.is_resent => (
                 ErrorCode::UnknownOutcome,
                 format!(

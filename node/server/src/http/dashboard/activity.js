@@ -42,7 +42,7 @@ function drawSlow({ requests }) {
       clipped(name(request, "user")),
       request.forwarded_by ? `${request.node} via ${request.forwarded_by}` : request.node,
       el("strong", {}, abridged(request.waited_for, 3)),
-      el("span", { class: "bad" }, request.error ?? ""),
+      el("span", { class: "bad", title: request.message ?? "" }, request.error ?? ""),
     );
   const heads = ["took", "ended", "op", "key", "user", "node", "waited for", "error"];
   show($("slow"), requests, () =>

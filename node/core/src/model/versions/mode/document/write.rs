@@ -69,12 +69,12 @@ pub(crate) fn apply(
     let baseline = if edit.kind != EditKind::Put {
         None
     } else if !has_expired {
-        Some(baseline(&context.fields, view, &object).ok_or(Refusal::BehindContext)?)
+        Some(baseline(&context.fields, view, &object).ok_or(Refusal::Overtaken)?)
     } else if context.fields.is_empty() || context.clock.dominates(&before.clock) {
         // No writer has removed the fields that were read, so the put writes them all again.
         None
     } else {
-        return Err(Refusal::BehindContext);
+        return Err(Refusal::Overtaken);
     };
     if matches!(edit.kind, EditKind::Delete | EditKind::EmptyDelete) {
         new.deleted_at_ms = new.deleted_at_ms.max(write.written_at_ms).max(write.now_ms);

@@ -221,7 +221,7 @@ impl World {
 
     fn write(&mut self, at: usize, request: Request, read: Option<History>) {
         let outcome = self.replicas.try_write(at, &request);
-        if outcome != Err(Refusal::BehindContext) {
+        if !matches!(outcome, Err(Refusal::BehindContext | Refusal::Overtaken)) {
             let is_new = self.histories[at]
                 .requests
                 .insert(request.write.written_at_ms);

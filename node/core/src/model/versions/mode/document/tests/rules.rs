@@ -179,7 +179,7 @@ fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
         let late = put(11, &document.to_string()).after(&context);
-        assert_eq!(replicas.try_write(0, &late), Err(Refusal::BehindContext));
+        assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
     }
 }
 
