@@ -21,6 +21,7 @@ mod process;
 mod readme;
 mod redis;
 mod refusals;
+mod releases;
 mod stolen;
 mod swap;
 

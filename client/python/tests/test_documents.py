@@ -39,6 +39,22 @@ def test_an_edit_keeps_nulls_and_the_text_of_numbers(db: Client, key: str, bucke
     assert db.get(bucket, key).value == expected.encode()
 
 
+def test_an_edit_of_a_large_document_begins_again_if_its_field_was_changed(db: Client, key: str) -> None:
+    fields = {f"f{number}": 0 for number in range(200)}
+    db.patch("documents", key, fields)
+    seen = []
+
+    def change(document: dict[str, Any]) -> None:
+        seen.append(document["f0"])
+        if len(seen) == 1:
+            db.patch("documents", key, {"f0": 1, "f1": 1}, w=3)
+        document["f0"] = None
+
+    db.edit("documents", key, change)
+    assert seen == [0, 1]
+    assert db.get("documents", key).document == {**fields, "f0": None, "f1": 1}
+
+
 def test_conflicts_keep_their_digits(db: Client, key: str) -> None:
     db.patch_many("documents", {key: {"n": Decimal(PI)}})
     db.patch("documents", key, '{"n":{}}', context=None)

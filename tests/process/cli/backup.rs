@@ -6,7 +6,7 @@ use quorate_harness::{Dev, ended, wait_until, words};
 use serde_json::json;
 
 /// Returns the sorted lines of an export.
-fn export(dev: &Dev, bucket: &str) -> Vec<String> {
+pub(super) fn export(dev: &Dev, bucket: &str) -> Vec<String> {
     let exported = dev.output(&["export", bucket]);
     assert!(exported.status.success());
     let text = String::from_utf8(exported.stdout).unwrap();

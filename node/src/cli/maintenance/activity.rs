@@ -173,7 +173,10 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
     for request in requests {
         if let (Some(code), Some(message)) = (&request.error, &request.message) {
             let message = show_value(message.as_bytes());
-            latest.insert(code, format!("latest {code}, on {}: {message}", request.node));
+            latest.insert(
+                code,
+                format!("latest {code}, on {}: {message}", request.node),
+            );
         }
     }
     latest.into_values().collect()
@@ -225,8 +228,15 @@ mod tests {
             forwarded_by: Some("n1".to_owned()),
             ..waited("n2", "n3", 2_000)
         };
-        let requests = [waited("n1", "n2", 2_000), coordinated, waited("n4", "n1", 12)];
-        assert_eq!(causes_line(&requests).unwrap(), "waited longest for n3 (2.00 s)");
+        let requests = [
+            waited("n1", "n2", 2_000),
+            coordinated,
+            waited("n4", "n1", 12),
+        ];
+        assert_eq!(
+            causes_line(&requests).unwrap(),
+            "waited longest for n3 (2.00 s)"
+        );
     }
 
     #[test]

@@ -1,0 +1,128 @@
+//! This build reads what releases have written. `releases/make` has made each fixture.
+
+use std::{fs, path::Path, process::Command};
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+use super::backup::export;
+use crate::{cluster::redis_client::Redis, http::ask::HttpClient};
+
+const NODES: u16 = 4;
+
+/// Unpacks a fixture into the working directory of a cluster that has not started.
+fn unpack(release: &str) -> Dev {
+    let dev = Dev::idle();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/releases");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(fixtures.join(format!("{release}.tar.gz")));
+    assert!(tar.current_dir(&dev.dir).status().unwrap().success());
+    dev
+}
+
+fn read(dev: &Dev, name: &str) -> String {
+    fs::read_to_string(dev.dir.path().join(name)).unwrap()
+}
+
+/// Replaces the addresses of the fixture's cluster in one of its files.
+fn use_own_ports(dev: &Dev, name: &str) {
+    let text = fs::read_to_string(dev.path(name)).unwrap();
+    let own = |word: &str| {
+        let port: u16 = word.strip_prefix("127.0.0.1:")?.parse().ok()?;
+        let number = port % 100 + 1;
+        let address = match port / 100 {
+            164 => dev.ports.redis(number),
+            174 => dev.ports.quic(number),
+            _ => dev.ports.http(number),
+        };
+        Some(address.to_string())
+    };
+    let words = text
+        .split('"')
+        .map(|word| own(word).unwrap_or_else(|| word.to_owned()));
+    fs::write(dev.path(name), words.collect::<Vec<_>>().join("\"")).unwrap();
+}
+
+/// Checks that the cluster has the fixture's data, and that each mode can go on from there.
+fn check_data(dev: &Dev) {
+    for bucket in words("default chat pages locks hits users redis") {
+        let exported = read(dev, &format!("exports/{bucket}"));
+        let mut expected: Vec<_> = exported.lines().collect();
+        expected.sort_unstable();
+        assert_eq!(export(dev, bucket), expected, "{bucket}");
+    }
+    dev.ok(&words("index wait users by-city"));
+    let found = dev.output(&words("find users by-city Oslo")).stdout;
+    assert!(String::from_utf8(found).unwrap().contains("anna"));
+    assert_eq!(dev.ok(&words("increment locks number")).json["value"], 41);
+    dev.ok(&words("increment hits home"));
+    assert_eq!(dev.ok(&words("get hits home --r 3")).values(), ["41"]);
+    dev.ok(&words(r#"patch users anna {"phones":null}"#));
+    let anna = dev.ok(&words("get users anna --r 3"));
+    assert_eq!(anna.values(), [r#"{"city":"Oslo","price":1.10}"#]);
+
+    let mut redis = Redis::ready(dev, 1);
+    assert_eq!(redis.ask("HGET hash field"), "value");
+    assert_eq!(redis.ask("LRANGE list 0 -1"), json!(["a", "b"]));
+    assert_eq!(redis.ask("SMEMBERS set"), json!(["a"]));
+    assert_eq!(redis.ask("ZSCORE sorted a"), "1.5");
+}
+
+#[test]
+fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
+    let dev = unpack("0.3.0");
+    // The fixture will outlive its certificates.
+    let renew = |holder: &str| {
+        dev.ok(&words(
+            format!("tls renew --ca quorate-dev/ca {holder}").trim(),
+        ))
+    };
+    renew("");
+    renew("quorate-dev/client");
+    use_own_ports(&dev, "client.toml");
+    for number in 1..=NODES {
+        renew(&format!("quorate-dev/node{number}/tls"));
+        use_own_ports(&dev, &format!("node{number}/node.toml"));
+    }
+    dev.up().result().unwrap();
+    dev.wait_until_settled();
+
+    // Neither repair nor a rebuild may have covered for something that was misread.
+    let nodes = wait_until("all nodes reach each other at their new addresses", || {
+        let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
+        let is_well = |node: &Value| node["state"] == "up" && node["unreachable"] == json!({});
+        if nodes.as_array().unwrap().iter().all(is_well) {
+            Ok(nodes)
+        } else {
+            Err(nodes)
+        }
+    });
+    for node in nodes.as_array().unwrap() {
+        for count in ["corrupt", "gaps", "quarantined", "repaired"] {
+            assert_eq!(node[count], 0, "{node}");
+        }
+    }
+    let delivered = |number| HttpClient::of(&dev, number).metrics()[r#"quorate_hints_replayed_total{outcome="delivered"}"#];
+    wait_until("the stored hints are delivered", || {
+        (1..=NODES).any(|number| delivered(number) > 0.0)
+    });
+    check_data(&dev);
+
+    let cart: Value = serde_json::from_str(&read(&dev, "cart.json")).unwrap();
+    let context = cart["context"].as_str().unwrap();
+    dev.ok(&["put", "default", "cart", "both", "--context", context]);
+    assert_eq!(dev.ok(&words("get default cart --r 3")).values(), ["both"]);
+    let shop = HttpClient::of(&dev, 1).with_token(read(&dev, "shop.token").trim());
+    assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
+    assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
+}
+
+#[test]
+fn a_backup_of_0_3_0_is_restored_into_a_new_cluster() {
+    let dev = unpack("0.3.0");
+    fs::remove_dir_all(dev.path("")).unwrap();
+    dev.up().result().unwrap();
+    dev.ok(&words("restore backup --merge"));
+    check_data(&dev);
+}
