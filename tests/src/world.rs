@@ -683,6 +683,7 @@ impl World {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
                     }
+                    self.record_cluster_time(node, &machine, &event);
                     self.check_end(node, &machine, &event);
                     stops |= self.check_event(node, &event);
                 }

@@ -123,6 +123,8 @@ pub struct Op {
     /// How many operation ids the key had received when this write got its first dot. A record remembers only
     /// its latest ids, so oracles use this to tell whether this write's id may be forgotten.
     pub ids_before: usize,
+    /// Only where most clocks may be wrong: the cluster's time at the first dot, in Unix milliseconds.
+    pub cluster_ms: Option<u64>,
     /// True if one of the key's replicas acknowledged the write with a strict quorum, before the client
     /// retried.
     pub prompt: bool,
@@ -189,6 +191,9 @@ pub struct History {
     /// Indexed by key: when the key's tombstone was last garbage-collected. Replicas forgot the key's
     /// operation ids then, although retries of these operations may still be in flight.
     pub collected: Vec<u64>,
+    /// Only where most clocks may be wrong: the latest cluster time at any dot, in Unix milliseconds. Ids age
+    /// by that time, which then jumps.
+    pub cluster_ms: u64,
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
     /// The operations by their ids.
@@ -272,7 +277,8 @@ impl History {
     pub fn may_be_forgotten(&self, index: OpIndex, now: u64) -> bool {
         let op = self.op(index);
         let since = self.ids[index_of(op.key)] - op.ids_before;
-        let old = op.started + RECOGNISED < now;
+        let has_jumped = |ms| ms + RECOGNISED / 1_000_000 < self.cluster_ms;
+        let old = op.started + RECOGNISED < now || op.cluster_ms.is_some_and(has_jumped);
         let collected = op.started < self.collected[index_of(op.key)];
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }

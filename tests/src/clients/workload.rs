@@ -756,6 +756,7 @@ impl Op {
             started,
             deaths: 0,
             ids_before: 0,
+            cluster_ms: None,
             prompt: false,
             lent: false,
             acknowledged_in: 0,

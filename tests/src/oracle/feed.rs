@@ -10,6 +10,7 @@ use quorate_core::{
     cluster::buckets::Catalogue,
     storage::{RecordKey, Table, feed::META_FLOORS_KEY, format},
 };
+use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
 use super::{Broken, CheckResult, excuse_if, session::MOOT};
@@ -37,7 +38,11 @@ impl World {
 
     /// Checks the changes of a page as answers to gets.
     pub(crate) fn check_changes(&mut self, polled: &Polled, page: &FeedReply) -> CheckResult {
-        if self.consumers.all[polled.consumer].request.bucket == DOCUMENT_BUCKET {
+        let consumer = &mut self.consumers.all[polled.consumer];
+        // A snapshot begins with its first page, which may have waited until a ring change began.
+        consumer.lacked_a_head |=
+            consumer.request.cursor.is_empty() && self.rings.newest().phase == Phase::Moving;
+        if consumer.request.bucket == DOCUMENT_BUCKET {
             return self.check_changed_documents(&page.changes);
         }
         for change in &page.changes {

@@ -1,6 +1,7 @@
 //! P6: a write of the last 30 seconds gets a definite answer, however busy its key is, and whatever the
 //! clocks of other clients show. Only a write's own date can make a node refuse it.
 
+use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{IdParts, Limit, Request, Response};
 
 use super::{Broken, CheckResult, excuse_if};
@@ -12,6 +13,24 @@ pub const RECOGNISED: u64 = 30_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
 impl World {
+    const fn may_most_clocks_be_wrong(&self) -> bool {
+        self.options.classes.clock && self.options.may_be_wrong(1) || self.clocks_were_wrong
+    }
+
+    /// Records the cluster's time at which a node has minted a dot, if that need not be the true time.
+    pub(crate) fn record_cluster_time(&mut self, node: usize, machine: &Node, event: &Event) {
+        if let Event::Minted { op, .. } = event
+            && self.may_most_clocks_be_wrong()
+            && let Some(index) = self.history.find_number(op.id)
+            && let Some(ms) = machine
+                .view()
+                .time_ms(self.processes[node].clock.moment(self.now))
+        {
+            self.history.ops[index.at()].cluster_ms.get_or_insert(ms);
+            self.history.cluster_ms = self.history.cluster_ms.max(ms);
+        }
+    }
+
     /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
     pub(crate) fn check_date(&self, request: &Request, response: &Response) -> CheckResult {
         let (Request::Put(write) | Request::Delete(write), Response::Error(error)) =
@@ -26,9 +45,8 @@ impl World {
         };
         let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
         let lacks_time = || {
-            let are_wrong = self.options.classes.clock && self.options.may_be_wrong(1);
             excuse_if(
-                are_wrong || self.clocks_were_wrong,
+                self.may_most_clocks_be_wrong(),
                 PROMISE,
                 "most nodes have wrong clocks",
             )

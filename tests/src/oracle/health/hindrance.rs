@@ -23,7 +23,7 @@ const REFUSALS_MAX: u32 = 8;
 const BUDGET_HOPELESS: u64 = 500_000_000;
 
 const BLOCKED: &str =
-    "late messages block the links to most owners, and two can outlast the timeout";
+    "late messages block a link to each majority of the owners, and two can outlast the timeout";
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
@@ -89,13 +89,13 @@ impl World {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.budget < (4 * delay).min(2 * options.net.tail_max).max(delay)
         };
-        let are_most_blocked = owners.len() < 2 * owners.iter().filter(is_blocked).count();
+        let is_majority_blocked = owners.len() <= 2 * owners.iter().filter(is_blocked).count();
         let mut nodes = 0..self.processes.len();
         Some(if self.health.cancelled.contains(&attempt.serial) {
             Lasting("the client has cancelled the request")
         } else if attempt.budget < BUDGET_HOPELESS || is_far && attempt.budget < BUDGET_MIN {
             Lasting("the timeout is too short for the links")
-        } else if are_most_blocked {
+        } else if is_majority_blocked {
             Lasting(BLOCKED)
         } else if is_narrow {
             Lasting("the links are too narrow for the load")
