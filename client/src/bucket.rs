@@ -425,7 +425,8 @@ impl Bucket {
 
     /// Reads a document, lets `edit` change it, and writes it back, as an [`update`](Self::update). Fields
     /// that `edit` leaves alone stay exactly as they are, also those that `T` does not know. A missing key
-    /// counts as `{}`, so a struct needs `#[serde(default)]` to create one.
+    /// counts as `{}`, so a struct needs `#[serde(default)]` to create one. In mode `document`, it treats
+    /// the expiry as a patch does.
     ///
     /// The update fails and writes nothing if the value is not a `T`, or if the key has siblings.
     ///
@@ -461,7 +462,9 @@ impl Bucket {
                 ))
             })
         };
-        Update::new(self.0.clone(), key.as_ref(), merge).default_type(json_type())
+        Update::new(self.0.clone(), key.as_ref(), merge)
+            .default_type(json_type())
+            .into_edit()
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also

@@ -44,6 +44,10 @@ impl Sibling {
         })
     }
 
+    pub(crate) fn is_document(&self) -> bool {
+        self.op_id == OpId::from_bytes([0; 16])
+    }
+
     /// Decodes the value from JSON.
     ///
     /// # Errors

@@ -182,14 +182,16 @@ export class Client {
       if (!setsNull(fields, edited)) return patch;
       // Only a put can store a null.
       const contentType = got.siblings[0]?.contentType ?? "application/json";
-      return calls.replace(target, encode(edited), { ...seen, contentType }, got.siblings);
+      // A document keeps its expiry by itself.
+      const old = got.version === undefined ? [] : got.siblings;
+      return calls.replace(target, encode(edited), { ...seen, contentType }, old);
     };
     return this.#readAndWrite(target, options, prepare, (call, _, how) => this.#write(call, how));
   }
 
   /**
    * Gives a value a new time to live; `NotFoundError` if there is none. It never undoes a put or a delete.
-   * The bucket must be strong, or keep siblings. With siblings, the answer has the renewed value in
+   * Modes lww and counter have no renewals. With siblings, the answer has the renewed value in
    * `others`, and an empty context, because you may not have read it.
    */
   async renew(bucket: string, key: T.Bytes, ttl: number, ...last: Last<T.WriteOptions>): Promise<T.Written> {

@@ -21,7 +21,7 @@ use crate::{
 /// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
 /// latest expiry and the type of the newest. A new key gets the bucket's ttl.
 ///
-/// The expiry is the one that was read. In a bucket with siblings, a renewal between the read and the write
+/// The expiry is the one that was read. Outside strong buckets, a renewal between the read and the write
 /// is therefore lost. For keys that are also renewed, set a [`ttl`](Self::ttl), or use a strong bucket.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
@@ -31,6 +31,8 @@ pub struct Update<Merge> {
     put: Put,
     merge: Merge,
     keeps_type: bool,
+    /// True if a document's expiry is left to the node, as in a patch.
+    is_edit: bool,
 }
 
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
@@ -41,12 +43,18 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             target,
             merge,
             keeps_type: true,
+            is_edit: false,
         }
     }
 
     /// Sets the media type for the case that the old value has none.
     pub(crate) fn default_type(mut self, content_type: quorate_wire::ContentType) -> Self {
         self.put = self.put.content_type(content_type);
+        self
+    }
+
+    pub(crate) const fn into_edit(mut self) -> Self {
+        self.is_edit = true;
         self
     }
 
@@ -114,7 +122,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         if self.keeps_type && newest.content_type.is_some() {
             put = put.content_type(newest.content_type.clone());
         }
-        if put.request.ttl_ms.is_some() {
+        if put.request.ttl_ms.is_some() || self.is_edit && newest.is_document() {
             return put;
         }
         let latest = siblings.iter().try_fold(UNIX_EPOCH, |latest, sibling| {

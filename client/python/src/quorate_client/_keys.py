@@ -266,7 +266,7 @@ def edit(
             )
             if got:
                 _keep_content_type(request, got)
-            if got and ttl is None:
+            if got and got.version is not None and ttl is None:  # A document keeps its expiry by itself.
                 _keep_expiry(request, got)
         request.has_read = True
         return send(cluster, request, timer)
@@ -376,7 +376,7 @@ def renew(
 ) -> Steps[Written]:
     """Lets the key's value expire `ttl` seconds from now. Raises `NotFound` if there is none.
 
-    The bucket must be strong, or keep siblings. A renewal never undoes a put or a delete. With siblings,
+    Modes lww and counter have no renewals. A renewal never undoes a put or a delete. With siblings,
     it reads other replicas even with `w=1`. Its answer then has no context: you have not read the value.
     """
     timer = cluster.timer(options.pop("timeout", None))

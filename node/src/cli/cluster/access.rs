@@ -161,14 +161,15 @@ async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option
 
 /// Adds to the failure of a revocation what still works without a majority.
 fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
-    if let AccessChange::Revoke {
-        subject: Subject::Credential(id),
-        ..
-    } = change
+    if let AccessChange::Revoke { subject, .. } = change
         && !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument)
     {
+        let ids = match subject {
+            Subject::Credential(id) => format!("\"{id}\""),
+            Subject::User(name) => format!("the ids of {name} from `access list`"),
+        };
         failure.message = format!(
-            "{}; without a majority, add \"{id}\" to revoked_tokens in each node.toml, and send SIGHUP",
+            "{}; without a majority, add {ids} to revoked_tokens in each node.toml, and send SIGHUP",
             failure.message
         );
     }
@@ -224,7 +225,12 @@ impl AccessCommand {
             }
             AccessChange::Reinstate(subject) => (
                 json!({ "reinstated": subject }),
-                format!("reinstated {subject}"),
+                match subject {
+                    Subject::User(_) => {
+                        format!("reinstated {subject}; its scoped credentials need a new grant")
+                    }
+                    Subject::Credential(_) => format!("reinstated {subject}"),
+                },
             ),
         };
         json["unconfirmed"] = json!(unconfirmed);

@@ -107,7 +107,7 @@ pub(crate) enum Refusal {
     CounterFull,
     /// The write needs something that its context has seen, and this replica does not hold.
     BehindContext,
-    /// A document has changed since it was read, and nothing tells which fields the put itself changes.
+    /// A document has changed or expired since it was read, so that a put cannot be merged into it.
     Overtaken,
     /// The context of a counter's delete was read before the last vote on a fold.
     OutdatedContext,

@@ -129,7 +129,7 @@ impl WriteOp {
             Refusal::Overtaken => (
                 ErrorCode::Conflict,
                 format!(
-                    "another writer has changed fields of key {key} that the context has seen; nothing \
+                    "fields of key {key} that the context has seen have changed or expired; nothing \
                      was applied. Read it again, and use that context"
                 ),
             ),

@@ -87,6 +87,7 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effe
     } else {
         (FIELDS_MAX, bucket.value_bytes_max)
     };
+    let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
         (Update::Set, None) if is_unread && !request.blind => (EditKind::EmptyDelete, false, false),
         (Update::Set, None) => (EditKind::Delete, false, true),
@@ -104,10 +105,10 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effe
                 (true, false) => EditKind::WholePut,
                 (true, true) => EditKind::BlindPut,
             };
-            (kind, true, false)
+            // A put with a context changes only what differs, so it must not undo a concurrent renewal.
+            (kind, has_ttl || is_unread || request.blind, false)
         }
         (Update::Patch, Some(value)) => {
-            let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
             let removes = has_null(&json::parse(value)?);
             if request.blind && is_unread {
                 (EditKind::BlindPatch, has_ttl, false)

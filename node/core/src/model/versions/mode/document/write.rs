@@ -70,8 +70,11 @@ pub(crate) fn apply(
         None
     } else if !has_expired {
         Some(baseline(&context.fields, view, &object).ok_or(Refusal::Overtaken)?)
-    } else if context.fields.is_empty() || context.clock.dominates(&before.clock) {
+    } else if context.fields.is_empty()
+        || edit.sets_expiry && context.clock.dominates(&before.clock)
+    {
         // No writer has removed the fields that were read, so the put writes them all again.
+        // Without a ttl of its own, it would make them permanent.
         None
     } else {
         return Err(Refusal::Overtaken);

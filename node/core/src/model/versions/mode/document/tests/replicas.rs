@@ -89,7 +89,8 @@ impl Replicas {
         };
         let edit = Edit {
             kind: request.kind,
-            sets_expiry: request.kind == EditKind::Put || request.write.expires_at_ms.is_some(),
+            sets_expiry: request.kind == EditKind::Put && request.write.context.is_empty()
+                || request.write.expires_at_ms.is_some(),
             is_unread_removal: false,
             bytes_max: 1 << 16,
             fields_max: FIELDS_MAX,

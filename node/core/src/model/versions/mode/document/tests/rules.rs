@@ -178,7 +178,7 @@ fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
         let context = replicas.context(0);
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
-        let late = put(11, &document.to_string()).after(&context);
+        let late = put(11, &document.to_string()).after(&context).until(50);
         assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
     }
 }
@@ -203,9 +203,11 @@ fn a_renewal_saves_the_fields_that_it_has_seen_from_an_expiry_on_the_other_side(
 }
 
 #[test]
-fn a_put_writes_all_its_fields_if_the_document_has_expired_since_it_was_read() {
+fn only_a_put_with_a_ttl_writes_all_its_fields_if_the_document_has_expired_since_it_was_read() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
-    replicas.write(0, &put(11, r#"{"a":0,"b":1}"#).after(&replicas.context(0)));
+    let late = put(11, r#"{"a":0,"b":1}"#).after(&replicas.context(0));
+    assert_eq!(replicas.try_write(0, &late), Err(Refusal::Overtaken));
+    replicas.write(0, &late.until(50));
     assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
 }
 
@@ -218,7 +220,7 @@ fn a_renewal_elsewhere_brings_back_nothing_that_a_late_put_has_read_and_replaced
         if is_created_again {
             replicas.write(1, &patch(11, "{}"));
         }
-        replicas.write(1, &put(12, r#"{"a":1}"#).after(&read));
+        replicas.write(1, &put(12, r#"{"a":1}"#).after(&read).until(50));
         assert_eq!(replicas.heal(), r#"{"a":1}"#);
     }
 }
