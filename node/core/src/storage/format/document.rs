@@ -3,7 +3,7 @@
 //! ```text
 //! document: time of the last delete | root field
 //! field:    name | 2 * entries + has children | entries | (count | children)?
-//! entry:    flags | source? | expiry? | text?
+//! entry:    flags | source? | expiry? | text? | (count | hidden tags u64)?
 //! source:   index of the actor in the clock | distance below its counter | tag u64 | difference of dates
 //! ```
 //!
@@ -29,6 +29,7 @@ const EXPIRED: u8 = 2;
 const IS_RESERVE: u8 = 4;
 const HAS_SOURCE: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
+const HIDES: u8 = 32;
 
 /// How many more bytes a field with its own source typically takes than in JSON.
 const FIELD_OVERHEAD_BYTES: usize = 14;
@@ -107,6 +108,7 @@ impl<'a> Coder<'a> {
         };
         let flags = content
             | (IS_RESERVE * u8::from(entry.is_reserve))
+            | (HIDES * u8::from(!entry.hides.is_empty()))
             | (HAS_SOURCE * u8::from(self.source != Some(entry.source)))
             | (HAS_EXPIRY * u8::from(self.expiry != entry.expiry));
         self.source = Some(entry.source);
@@ -136,6 +138,10 @@ impl<'a> Coder<'a> {
         }
         if let Content::Leaf(text) = &entry.content {
             put_text(out, text);
+        }
+        if flags & HIDES != 0 {
+            codec::put_count(out, entry.hides.len());
+            entry.hides.iter().for_each(|tag| out.put_u64_le(tag.0));
         }
     }
 
@@ -187,17 +193,23 @@ impl<'a> Coder<'a> {
                 end_ms: reader.varint()?.wrapping_sub(1),
             },
         };
-        let content = match flags & !(IS_RESERVE | HAS_SOURCE | HAS_EXPIRY) {
+        let content = match flags & !(IS_RESERVE | HAS_SOURCE | HAS_EXPIRY | HIDES) {
             OBJECT => Content::Object,
             LEAF => Content::Leaf(read_text(reader, record)?),
             EXPIRED => Content::Expired,
             _ => return Err(Malformed),
         };
+        let hidden = match flags & HIDES {
+            0 => 0,
+            _ => reader.count(8)?,
+        };
+        let hides = (0..hidden).map(|_| reader.array().map(u64::from_le_bytes).map(Tag));
         let entry = Entry {
             source,
             content,
             expiry,
             is_reserve: flags & IS_RESERVE != 0,
+            hides: hides.collect::<Result<_, _>>()?,
         };
         (self.advance(&entry) == flags)
             .then_some(entry)

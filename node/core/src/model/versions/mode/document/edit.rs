@@ -208,17 +208,30 @@ impl Editor<'_> {
                 .filter(|_| !self.is_rank_certain)
                 .map(|(_, tag)| tag),
         );
+        // What a replaced entry has hidden stays hidden, even if this write has not seen it.
+        let replaced = entries
+            .iter()
+            .filter(|entry| seen.contains(&entry.source.tag));
+        let mut hides: Vec<Tag> = replaced
+            .flat_map(|entry| &entry.hides)
+            .chain(&reserves)
+            .copied()
+            .collect();
         entries.retain(|entry| {
             let is_reserve = reserves.contains(&entry.source.tag);
             entry.is_reserve |= is_reserve;
             is_reserve || !seen.contains(&entry.source.tag)
         });
+        hides.retain(|tag| entries.iter().any(|entry| entry.source.tag == *tag));
+        hides.sort_unstable();
+        hides.dedup();
         let at = entries.partition_point(|entry| entry.source.dot < self.source.dot);
         let entry = Entry {
             source: self.source,
             content,
             expiry: self.expiry,
             is_reserve: false,
+            hides: hides.into(),
         };
         entries.insert(at, entry);
     }

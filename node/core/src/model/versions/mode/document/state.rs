@@ -73,9 +73,11 @@ pub(crate) struct Entry {
     pub(crate) content: Content,
     /// The document's expiry after the last write that has seen this entry.
     pub(crate) expiry: Expiry,
-    /// True if a write of lower rank has replaced the entry. It is then shown only if its field has no
-    /// other. Otherwise the copies of two writes could replace each other, and leave the field empty.
+    /// True if a write of lower rank has replaced the entry. It is kept, because the copies of two writes
+    /// can replace each other, and both values would be lost.
     pub(crate) is_reserve: bool,
+    /// The reserves that this entry has replaced. They stay hidden for as long as it is not replaced itself.
+    pub(crate) hides: Box<[Tag]>,
 }
 
 /// A field with all that is nested in it. Only the root may be empty.

@@ -71,8 +71,9 @@ impl<'a> View<'a> {
             .entries
             .iter()
             .filter(move |entry| self.is_live(entry));
-        let needs_reserve = live.clone().all(|entry| entry.is_reserve);
-        live.filter(move |entry| needs_reserve || !entry.is_reserve)
+        let current = live.clone().filter(|entry| !entry.is_reserve);
+        let is_hidden = move |tag| current.clone().any(|entry| entry.hides.contains(&tag));
+        live.filter(move |entry| !entry.is_reserve || !is_hidden(entry.source.tag))
     }
 
     /// An object wins over a leaf, so that no nested edit is hidden.

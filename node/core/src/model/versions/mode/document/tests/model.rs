@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::replicas::{Replicas, Request};
 use crate::model::versions::{
-    Context, Refusal, VersionSet, mode::document::edit::EditKind, tests::sample::NOW_MS,
+    Context, Refusal, VersionSet,
+    mode::document::edit::EditKind,
+    tests::sample::{self, NOW_MS},
 };
 
 /// The text of an assignment that makes its path an object.
@@ -23,8 +25,10 @@ struct History {
     made: BTreeSet<Assignment>,
     replaced: BTreeSet<Assignment>,
     /// Assignments that a retry of an earlier request has replaced. Another copy of that request may be
-    /// deleted without them, so they count again when their field has nothing else.
+    /// deleted without them, so they count again when nothing hides them.
     reserves: BTreeSet<Assignment>,
+    /// Each reserve with the date of a request that hides it.
+    hidden: BTreeSet<(Assignment, u64)>,
 }
 
 fn is_within(path: &str, parent: &str) -> bool {
@@ -50,7 +54,11 @@ impl History {
         let kept = self.made.difference(&self.replaced);
         kept.clone().filter(move |one| {
             let mut in_field = kept.clone().filter(|other| other.0 == one.0);
-            !self.reserves.contains(one) || in_field.all(|other| self.reserves.contains(other))
+            !self.reserves.contains(one)
+                || in_field.all(|other| {
+                    self.reserves.contains(other)
+                        || !self.hidden.contains(&((*one).clone(), other.1))
+                })
         })
     }
 
@@ -137,9 +145,16 @@ impl History {
             .cloned()
             .collect();
         written.retain(|_, text| !is_patch || text != "null");
+        for (reserve, by) in self.hidden.clone() {
+            if replaced.iter().any(|one| one.0 == reserve.0 && one.1 == by) {
+                self.hidden.insert((reserve, date));
+            }
+        }
         for path in written.keys().filter(|_| request.write.repeated) {
-            let later = |one: &Assignment| one.0 == *path && date < one.1;
-            self.reserves.extend(replaced.extract_if(.., later));
+            for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
+                self.hidden.insert((later.clone(), date));
+                self.reserves.insert(later);
+            }
         }
         self.replaced.extend(replaced);
         self.made
@@ -210,11 +225,13 @@ impl World {
                     made,
                     replaced,
                     reserves,
+                    hidden,
                 } = self.histories[at].clone();
                 self.histories[*to].requests.extend(requests);
                 self.histories[*to].made.extend(made);
                 self.histories[*to].replaced.extend(replaced);
                 self.histories[*to].reserves.extend(reserves);
+                self.histories[*to].hidden.extend(hidden);
             }
         }
     }
@@ -361,6 +378,12 @@ proptest! {
             }
             check_laws(&replicas.states);
             prop_assert!(replicas.states[at].clock().is_empty() || replicas.read(at).contains('a'));
+            // Nor does a write that has seen none of them hide them all.
+            let mut outside = Replicas::new();
+            outside.minters[0] = sample::minter(4);
+            outside.write(0, &Request::new(EditKind::Patch, 9, r#"{"a":9}"#));
+            let is_merged = outside.states[0].sync(&replicas.states[at]).unwrap();
+            prop_assert_eq!(is_merged, outside.read(0).contains("/a="));
         }
     }
 

@@ -118,6 +118,17 @@ fn requests_that_reuse_an_id_lose_nothing() {
     );
 }
 
+#[test]
+fn a_concurrent_write_does_not_hide_two_writes_whose_copies_replace_each_other() {
+    let [one, two] = [patch(1, r#"{"a":1}"#), patch(2, r#"{"a":2}"#)];
+    let mut replicas = Replicas::new();
+    for (at, request) in [(0, &one), (0, &two), (1, &two), (1, &one)] {
+        replicas.write(at, request);
+    }
+    replicas.write(2, &patch(3, r#"{"a":3}"#));
+    assert_eq!(replicas.heal(), r#"{"a":3} /a=2"#);
+}
+
 /// Here "nothing that was replaced comes back" cannot hold, because each value was replaced by the other.
 #[test]
 fn of_two_writes_whose_copies_replace_each_other_the_later_stays() {
