@@ -89,6 +89,19 @@ fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
 }
 
 #[test]
+fn a_node_that_has_left_is_not_empty_before_it_has_delivered_its_hints() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, _) = hint_holder(&key);
+    fixture.adopt(&settled(&fixture.config(), &[2, 3, 4, 5]));
+    fixture.pass(5_000);
+    assert!(!fixture.node.view().progress_of_moves().clean);
+    fixture.handoffs();
+    deliver(&mut fixture, &clock());
+    fixture.pass(5_000);
+    assert!(fixture.node.view().progress_of_moves().clean);
+}
+
+#[test]
 fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, _) = hint_holder(&key);

@@ -11,7 +11,7 @@ use crate::{
     },
     model::{gc_epoch::GcEpoch, versions::Clock},
     node::fixture::{
-        moving,
+        member, moving,
         ranges::{SentRead, row, transfer_page},
     },
     replica::hash::Hasher,
@@ -148,6 +148,29 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
         };
         let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
         assert_eq!(page.unwrap().transferred().len(), expected);
+    }
+}
+
+#[test]
+fn a_node_of_another_site_gets_no_record_that_it_does_not_own_even_if_it_asks() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.put(&key, |write| write.w = Some(1));
+    let config = fixture.config();
+    let members = (1..=3).map(member).chain(member(4).in_site("us"));
+    let ring = config.ring.successor(members.collect()).unwrap();
+    fixture.adopt(&config.moving(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY));
+    let kind = RangeKind::Transfer {
+        held: [].into(),
+        unwanted: Vec::new(),
+        only: None,
+        bytes_max: usize::MAX,
+    };
+    let everything = ReadRange::new(kind, StoreRange::default(), 10);
+    for (from, expected) in [(2, 1), (4, 0)] {
+        fixture.read_range(from, &everything);
+        let page = fixture.pages().pop().unwrap().unwrap();
+        assert_eq!(page.transferred().len(), expected);
     }
 }
 

@@ -7,6 +7,11 @@ use proptest::prelude::*;
 
 use crate::{
     effect::event::Event,
+    message::{
+        Message, RpcId,
+        handoff::{Handoff, HandoffRecord},
+    },
+    model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, record_key},
     storage::{Table, identity::table::DirectoryVerdict, trees, trie::Depth},
 };
@@ -219,20 +224,27 @@ fn a_write_at_another_depth_breaks_the_seal() {
 
 #[test]
 fn a_batch_stores_the_leaves_at_the_depth_of_an_adopted_configuration() {
-    let mut fixture = Fixture::new(1);
+    let mut fixture = Fixture::new(3);
     fixture.pass(3_000);
     fixture.node.shared.cluster.limits.tree_deepens_at = [1, 1];
     fixture.adopt(&fixture.config().with_access(Vec::new()));
     fixture.pass(3_000);
-    // The values expire in one batch. Some shared a leaf at the old depth.
+    // The records of a handoff share one batch. Some shared a leaf at the old depth.
     let keys = keys(&fixture);
-    for key in &keys {
-        fixture.put(key, |write| write.ttl_ms = Some(1_000));
-    }
-    for _ in 0..30 {
-        fixture.pass(500);
-        assert!(is_ready(&fixture) && check(&fixture));
-    }
-    let expired = fixture.stored(&keys[0]).unwrap();
-    assert!(expired.version_set.is_all_tombstones());
+    let records = keys.iter().map(|key| HandoffRecord {
+        key: fixture.record_key(key),
+        record: fixture.record(key, "value"),
+        hash: None,
+        gc_epoch: GcEpoch::ZERO,
+    });
+    let handoff = Message::Handoff {
+        id: RpcId(1),
+        epoch: fixture.config().epoch,
+        request: Handoff {
+            records: records.collect(),
+        },
+    };
+    fixture.hear(2, handoff);
+    assert!(keys.iter().all(|key| fixture.stored(key).is_some()));
+    assert!(is_ready(&fixture) && check(&fixture));
 }
