@@ -73,13 +73,15 @@ impl SlowArgs {
     }
 }
 
-/// Escapes and shortens what a client has chosen.
+/// Escapes and shortens what a client has chosen. Long keys often differ only at their ends.
 fn cell(bytes: impl AsRef<[u8]>) -> String {
     let text = show_key(bytes.as_ref());
-    match text.char_indices().nth(CELL_CHARS_MAX) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
+    let mut chars: Vec<char> = text.chars().collect();
+    if chars.len() > CELL_CHARS_MAX {
+        let kept = CELL_CHARS_MAX / 2;
+        chars.splice(kept..chars.len() - kept, ['…']);
     }
+    chars.into_iter().collect()
 }
 
 fn silent_line(silent: &[String]) -> Option<String> {
@@ -253,7 +255,8 @@ mod tests {
     }
 
     #[test]
-    fn an_escaped_key_differs_from_a_key_with_a_backslash() {
+    fn escaped_and_shortened_keys_stay_distinct() {
+        assert_ne!(cell("€".repeat(99) + "1"), cell("€".repeat(99) + "2"));
         assert_ne!(cell("a\n"), cell(r"a\n"));
     }
 }
