@@ -25,4 +25,6 @@ pub mod close {
     pub const REPLACED: u32 = 5;
     /// The certificate is revoked or has expired. The reason says which.
     pub const ACCESS_ENDED: u32 = 6;
+    /// The connecting node was removed from the ring. A request to join gets it the configuration.
+    pub const REMOVED: u32 = 7;
 }

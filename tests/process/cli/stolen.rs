@@ -1,4 +1,4 @@
-//! The runbook of `security.md` for a stolen node, which goes on running with all its files.
+//! Nodes that go on running after their removal. One is stolen, as in the runbook of `security.md`.
 
 use std::fs;
 
@@ -81,4 +81,24 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
     // A removal alone ends a running node too.
     change_ring(&dev, "remove n3 --dead");
     assert_powerless(&dev);
+}
+
+#[test]
+fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
+    let dev = Dev::of(5);
+    dev.wait_until_settled();
+    dev.ok(&words("dev cut n4,n5"));
+    admin(&dev, "ring stage remove n4 --dead");
+    change_ring(&dev, "remove n5 --dead");
+    let put = |number| dev.through(number, &words("put default k v --timeout 2s"));
+    wait_until("the two take writes by themselves", || put(4).result());
+
+    dev.ok(&words("dev heal"));
+    for number in [4, 5] {
+        let http = HttpClient::of(&dev, number);
+        wait_until("a removed node is not ready", || {
+            http.get("/health/ready?admitted", &[]).status == 503
+        });
+        assert_eq!(put(number).exit, 5);
+    }
 }

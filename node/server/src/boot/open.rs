@@ -48,8 +48,8 @@ pub(super) struct Booted {
     pub(super) budget: MemoryBudget,
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
-    /// Asks other members to admit this node. `None` if the node knows no member's address.
-    pub(super) joiner: Option<Joiner>,
+    /// Asks other members to admit this node.
+    pub(super) joiner: Joiner,
     pub(super) me: NodeId,
     pub(super) site: String,
     pub(super) keys: EndpointKeys,
@@ -138,7 +138,7 @@ pub(super) fn boot(
         budget,
         credentials,
         ring,
-        joiner: (!joiner.seed_addresses.is_empty()).then_some(joiner),
+        joiner,
         me: me.id,
         site: me.site,
         keys,

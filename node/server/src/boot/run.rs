@@ -204,7 +204,7 @@ struct Server {
     public_tls: watch::Sender<files::PublicTls>,
     http_settings: http::HttpSettings,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
-    joiner: Option<Joiner>,
+    joiner: Joiner,
     me: NodeId,
     record: MembershipFile,
     store: StoreThread,
@@ -450,17 +450,17 @@ impl Server {
         ended: &CancellationToken,
     ) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
+        let joiner = Arc::new(self.joiner);
         let running = run_links(
             host.clone(),
+            joiner.clone(),
             self.links,
             self.endpoint.clone(),
             tasks.clone(),
             ended.clone(),
         );
         tasks.spawn(running);
-        if let Some(joiner) = self.joiner {
-            tasks.spawn(joiner.retry_join(host.clone(), ended.clone()));
-        }
+        tasks.spawn(joiner.retry_join(host.clone(), ended.clone()));
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
@@ -515,6 +515,7 @@ impl Server {
 /// Runs every link to a peer, until a newer link replaces it or the node stops.
 async fn run_links(
     host: Arc<Host>,
+    joiner: Arc<Joiner>,
     mut links: mpsc::UnboundedReceiver<Arc<Link>>,
     endpoint: Endpoint,
     tasks: TaskTracker,
@@ -523,6 +524,7 @@ async fn run_links(
     let redials = Arc::new(Semaphore::new(REDIALS_MAX));
     while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
         let redials = redials.clone();
+        let joiner = joiner.clone();
         let endpoint = endpoint.clone();
         let ended = ended.clone();
         let host = host.clone();
@@ -533,6 +535,7 @@ async fn run_links(
                 () = ended.cancelled() => {}
                 () = link.until_replaced() => {}
                 () = link.run(endpoint, &redials, |peer| host.check_user(peer)) => {}
+                () = joiner.learn_of_removal(&host, &link) => {}
             }
         });
     }

@@ -68,6 +68,11 @@ impl Host {
         view.is_barred(node) && !view.config().removed.contains(&node)
     }
 
+    /// True if the configuration lists `node` as removed.
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.inner().node.view().config().removed.contains(&node)
+    }
+
     /// Waits until `node` is no peer any more. A new address does not end the wait.
     pub(crate) async fn until_removed(&self, node: NodeId) {
         while let Some(link) = self.link_to(node) {

@@ -89,6 +89,8 @@ pub(crate) struct Link {
     back: Notify,
     /// Makes the link check the certificate of its peer again.
     swept: Notify,
+    /// Notified when the peer says that this node was removed from the ring.
+    removed: Notify,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
@@ -136,6 +138,7 @@ impl Link {
             used: Notify::new(),
             back: Notify::new(),
             swept: Notify::new(),
+            removed: Notify::new(),
             replaced: CancellationToken::new(),
         };
         link.send_queues().into_iter().for_each(SendQueue::open);
@@ -449,7 +452,8 @@ impl Link {
             let mut frames = Frames::new(recv);
             frames
                 .send_hello(&mut send, &self.hello, self.cluster)
-                .await?;
+                .await
+                .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))
         };
         let silence = async {
@@ -480,6 +484,7 @@ impl Link {
         let (Ok(mut data), Ok(mut bulk), Ok(mut published)) =
             (open().await, open().await, open().await)
         else {
+            self.check_close_code(&connection);
             return Some("no streams".to_owned());
         };
         // Control messages go first, and published ones last. Priorities are strict, so requests and
@@ -515,11 +520,26 @@ impl Link {
             () = self.until_idle() => None,
         };
         self.set_connection(None);
+        self.check_close_code(&connection);
         connection.close(
             quic_close_code(close::REPLACED),
             b"another connection follows",
         );
         failure
+    }
+
+    fn check_close_code(&self, connection: &Connection) {
+        if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
+            && closed.error_code == quic_close_code(close::REMOVED)
+        {
+            self.removed.notify_one();
+        }
+    }
+
+    /// Waits until the peer says that this node was removed from the ring. Returns the peer's address.
+    pub(crate) async fn until_told_removed(&self) -> &str {
+        self.removed.notified().await;
+        &self.address
     }
 
     fn set_connection(&self, connection: Option<Connection>) {

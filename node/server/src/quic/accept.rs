@@ -273,7 +273,7 @@ impl QuicAcceptor {
         let link = self.host.link_to(id);
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
         else {
-            connection.close(quic_close_code(close::ROLE), b"not a member of the cluster");
+            self.refuse_peer(connection, id);
             // A joining node dials every second until it is staged. The audit log has its requests to join.
             if self.host.is_pending_member(id) {
                 return Ok(());
@@ -295,7 +295,7 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 () = &mut until_removed => {
-                    connection.close(quic_close_code(close::ROLE), b"not a member of the cluster");
+                    self.refuse_peer(connection, id);
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
@@ -309,6 +309,16 @@ impl QuicAcceptor {
             }
         }
         Ok(())
+    }
+
+    fn refuse_peer(&self, connection: &Connection, peer: NodeId) {
+        // A removed node asks for the configuration next, and a barred one could not answer.
+        let code = if self.host.is_removed(peer) && !self.host.is_barred() {
+            close::REMOVED
+        } else {
+            close::ROLE
+        };
+        connection.close(quic_close_code(code), b"not a member of the cluster");
     }
 
     fn on_datagram(&self, from: NodeId, datagram: Bytes) {

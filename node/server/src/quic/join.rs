@@ -28,7 +28,10 @@ use crate::{
     config::error::ServeError,
     dev::cut::Cut,
     host::Host,
-    net::frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
+    net::{
+        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
+        link::Link,
+    },
     observe::audit::{self, AuditEntry},
 };
 
@@ -37,6 +40,8 @@ const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
+/// How often a node asks one member that calls it removed, until it has a configuration that says so too.
+const REMOVAL_RETRY_EVERY: Duration = Duration::from_secs(2);
 
 /// Asks the members of a cluster to admit this node.
 pub(crate) struct Joiner {
@@ -123,7 +128,7 @@ impl Joiner {
             loop {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
-                    match self.request_join(address).await {
+                    match self.request_join(&self.credentials, address).await {
                         Ok((_, welcome)) => return Ok(welcome),
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
@@ -149,14 +154,22 @@ impl Joiner {
     }
 
     /// Returns who has answered at `address`, and its answer.
-    async fn request_join(&self, address: &str) -> Result<(User, Welcome), AskError> {
-        let asked = Box::pin(self.exchange_join_frames(address));
+    async fn request_join(
+        &self,
+        credentials: &Credentials,
+        address: &str,
+    ) -> Result<(User, Welcome), AskError> {
+        let asked = Box::pin(self.exchange_join_frames(credentials, address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or(Err(AskError::Silent))
     }
 
-    async fn exchange_join_frames(&self, address: &str) -> Result<(User, Welcome), AskError> {
+    async fn exchange_join_frames(
+        &self,
+        credentials: &Credentials,
+        address: &str,
+    ) -> Result<(User, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.is_cut_off_from(address)
@@ -164,12 +177,12 @@ impl Joiner {
             return std::future::pending().await;
         }
         let endpoint = dialler()?;
-        let dial = self.credentials.client_config(Alpn::Peer, None)?;
+        let dial = credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
         let member = User::of_connection(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
         let mut frames = Frames::new(recv);
-        let cluster = self.credentials.identity().cluster;
+        let cluster = credentials.identity().cluster;
         let mut hello = Hello::new(cluster, &self.me.name, 0);
         hello.joins = true;
         frames.send_hello(&mut send, &hello, cluster).await?;
@@ -191,7 +204,7 @@ impl Joiner {
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
-    pub(crate) async fn retry_join(mut self, host: Arc<Host>, ended: CancellationToken) {
+    pub(crate) async fn retry_join(self: Arc<Self>, host: Arc<Host>, ended: CancellationToken) {
         let turns = self.seed_addresses.iter().cycle();
         for address in turns {
             let rest = sleep(RETRY_EVERY);
@@ -208,18 +221,41 @@ impl Joiner {
                 let name = &self.me.name;
                 tracing::info!("this node serves nothing until: quorate ring stage join {name}");
             }
-            // The certificates may have been reloaded since the start.
-            self.credentials = host.credentials();
-            match self.request_join(address).await {
-                Ok((from, welcome)) => match host.check_user(&from) {
-                    Ok(()) => host.on_join_reply(NodeId::of_name(&from.principal.name), &welcome),
-                    Err(error) => {
-                        tracing::warn!(%address, %error, "the answer to a join is ignored");
-                    }
-                },
-                Err(error) => {
-                    tracing::info!(%address, %error, "this node cannot be announced to the member");
+            self.ask_again(&host, address, |_| true).await;
+        }
+    }
+
+    /// Fetches the configuration from the peer of `link` whenever that says that this node was removed.
+    /// Nodes that were removed together still reach each other. Until they learn of it, they acknowledge
+    /// writes that the cluster never gets. Never returns.
+    pub(crate) async fn learn_of_removal(&self, host: &Host, link: &Link) {
+        loop {
+            let address = link.until_told_removed().await;
+            if !host.is_barred() {
+                self.ask_again(host, address, |name| link.leads_to(name))
+                    .await;
+            }
+            sleep(REMOVAL_RETRY_EVERY).await;
+        }
+    }
+
+    /// Repeats the request to join, and passes the answer to the node if its sender's name `is_expected`.
+    async fn ask_again(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
+        // The certificates may have been reloaded since the start.
+        match self.request_join(&host.credentials(), address).await {
+            Ok((from, welcome)) => match (host.check_user(&from), &from.principal.name) {
+                (Ok(()), name) if is_expected(name) => {
+                    host.on_join_reply(NodeId::of_name(name), &welcome)
                 }
+                (Ok(()), name) => {
+                    tracing::warn!(%address, name, "another node has answered a join")
+                }
+                (Err(error), _) => {
+                    tracing::warn!(%address, %error, "the answer to a join is ignored");
+                }
+            },
+            Err(error) => {
+                tracing::info!(%address, %error, "this node cannot be announced to the member");
             }
         }
     }
