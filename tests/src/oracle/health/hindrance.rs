@@ -89,7 +89,18 @@ impl World {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.budget < (4 * delay).min(2 * options.net.tail_max).max(delay)
         };
-        let is_majority_blocked = owners.len() <= 2 * owners.iter().filter(is_blocked).count();
+        let blocks =
+            |owners: &[usize]| owners.len() <= 2 * owners.iter().filter(is_blocked).count();
+        // A change needs a majority in both rings, and in a ring of two that is both members.
+        let config = self.rings.newest();
+        let rings = config.old.iter().chain([&config.ring]);
+        let mut pairs = rings.filter_map(|ring| match ring.members() {
+            [one, other] if config.phase != Phase::Stable => {
+                Some([one, other].map(|member| self.indexes[&member.id]))
+            }
+            _ => None,
+        });
+        let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
         let mut nodes = 0..self.processes.len();
         Some(if self.health.cancelled.contains(&attempt.serial) {
             Lasting("the client has cancelled the request")
