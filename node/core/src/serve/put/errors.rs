@@ -48,6 +48,19 @@ impl WriteOp {
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
+    /// Returns the error for a retry that is older than what its key remembers.
+    fn forgotten_error(&self) -> ErrorBody {
+        let key = &self.write.record_key;
+        let message = format!(
+            "key {key} may have applied and forgotten this write, and has not applied it now. \
+             Another retry cannot find that out; read the key"
+        );
+        ErrorBody {
+            limit: Some(Limit::RememberedOperations),
+            ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
+        }
+    }
+
     /// Returns the error for a version that the local replica refused to create.
     pub(super) fn refusal_error(&self, cx: &Cx<'_>, refusal: &Refusal) -> ErrorBody {
         let key = &self.write.record_key;
@@ -67,16 +80,7 @@ impl WriteOp {
             Refusal::TooOld if cx.cluster_time_ms().is_none() => {
                 return hybrid_clock::unknown_time_error();
             }
-            Refusal::TooOld => {
-                let message = format!(
-                    "key {key} may have applied and forgotten this write, and has not applied it now. \
-                     Another retry cannot find that out; read the key"
-                );
-                return ErrorBody {
-                    limit: Some(Limit::RememberedOperations),
-                    ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
-                };
-            }
+            Refusal::TooOld => return self.forgotten_error(),
             Refusal::TooManySiblings(count) => (
                 ErrorCode::TooManySiblings,
                 format!(
