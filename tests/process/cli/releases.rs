@@ -103,7 +103,8 @@ fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
             assert_eq!(node[count], 0, "{node}");
         }
     }
-    let delivered = |number| HttpClient::of(&dev, number).metrics()[r#"quorate_hints_replayed_total{outcome="delivered"}"#];
+    let metric = r#"quorate_hints_replayed_total{outcome="delivered"}"#;
+    let delivered = |number| HttpClient::of(&dev, number).metrics()[metric];
     wait_until("the stored hints are delivered", || {
         (1..=NODES).any(|number| delivered(number) > 0.0)
     });

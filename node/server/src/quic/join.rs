@@ -245,10 +245,10 @@ impl Joiner {
         match self.request_join(&host.credentials(), address).await {
             Ok((from, welcome)) => match (host.check_user(&from), &from.principal.name) {
                 (Ok(()), name) if is_expected(name) => {
-                    host.on_join_reply(NodeId::of_name(name), &welcome)
+                    host.on_join_reply(NodeId::of_name(name), &welcome);
                 }
                 (Ok(()), name) => {
-                    tracing::warn!(%address, name, "another node has answered a join")
+                    tracing::warn!(%address, name, "another node has answered a join");
                 }
                 (Err(error), _) => {
                     tracing::warn!(%address, %error, "the answer to a join is ignored");

@@ -18,7 +18,7 @@ pub fn per_second(per_minute: u64) -> f64 {
 /// Where the load of the cluster goes. Each list begins with its highest figure.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct TopView<'a> {
-    /// The busiest keys of the last 5 to 10 seconds. Beyond 256 bytes, `…` and a hash stand for the rest of a key.
+    /// The busiest keys of the last 5 to 10 seconds. Beyond 256 bytes, `…` and a hash stand for the rest.
     keys: Vec<BusyKeyView<'a>>,
     buckets: Vec<BusyBucketView<'a>>,
     users: Vec<BusyUserView<'a>>,
