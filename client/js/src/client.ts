@@ -183,7 +183,7 @@ export class Client {
       // Only a put can store a null.
       const contentType = got.siblings[0]?.contentType ?? "application/json";
       // A document keeps its expiry by itself.
-      const old = got.version === undefined ? [] : got.siblings;
+      const old = got.siblings.filter((sibling) => !sibling.isDocument);
       return calls.replace(target, encode(edited), { ...seen, contentType }, old);
     };
     return this.#readAndWrite(target, options, prepare, (call, _, how) => this.#write(call, how));

@@ -186,6 +186,8 @@ export interface Sibling {
   contentType: string | undefined;
   writtenAt: Date;
   expiresAt: Date | undefined;
+  /** True in mode `document`, where the value is merged from many writes. */
+  isDocument: boolean;
 }
 
 /** The state of a key. */

@@ -78,6 +78,7 @@ export function gotOf(json: KeyJson): Got {
       contentType: sibling.content_type,
       writtenAt: new Date(sibling.written_at),
       expiresAt: sibling.expires_at === undefined ? undefined : new Date(sibling.expires_at),
+      isDocument: /^0+$/.test(sibling.op_id), // No single write has made it.
     }));
   const values = siblings.map((sibling) => sibling.value);
   const { context, version, conflicts = {} } = json;

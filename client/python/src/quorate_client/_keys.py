@@ -266,7 +266,8 @@ def edit(
             )
             if got:
                 _keep_content_type(request, got)
-            if got and got.version is not None and ttl is None:  # A document keeps its expiry by itself.
+            # A document keeps its expiry by itself.
+            if got and not got.siblings[0].is_document and ttl is None:
                 _keep_expiry(request, got)
         request.has_read = True
         return send(cluster, request, timer)

@@ -20,6 +20,8 @@ class Sibling:
     content_type: str | None
     written_at: datetime
     expires_at: datetime | None
+    is_document: bool = False
+    """True in mode `document`, where the value is merged from many writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +106,9 @@ def name_of(json: Json, field: str) -> str:
 def sibling_of(json: Json) -> Sibling:
     value = json["value"].encode() if "value" in json else b64decode(json["value_base64"])
     expires_at = datetime.fromisoformat(json["expires_at"]) if "expires_at" in json else None
-    return Sibling(value, json.get("content_type"), datetime.fromisoformat(json["written_at"]), expires_at)
+    written_at = datetime.fromisoformat(json["written_at"])
+    is_document = json.get("op_id") == "0" * 32  # No single write has made it.
+    return Sibling(value, json.get("content_type"), written_at, expires_at, is_document)
 
 
 def got_of(json: Json, key: str = "") -> Got:
