@@ -231,7 +231,7 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
     assert_eq!(plan["commit"], commit);
     dev.refused(5, "unavailable", &["ring", "commit", digest]);
     let forced = dev.ok(&["ring", "commit", "--force", "dev", digest]).json;
-    let next = plan["epoch"].as_u64().unwrap() + 1;
+    let next = plan["epoch"].as_u64().unwrap() + 1_001;
     assert_eq!(forced["epoch"], next, "the answer is about the new ring");
     dev.ok(&["ring", "wait"]);
     assert_eq!(states(), ["up"]);

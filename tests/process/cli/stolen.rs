@@ -100,5 +100,53 @@ fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
             http.get("/health/ready?admitted", &[]).status == 503
         });
         assert_eq!(put(number).exit, 5);
+        wait_until("PING names the remedy", || {
+            let reply = Redis::open(&dev, number).try_ask("PING");
+            reply.is_some_and(|reply| reply.to_string().contains("ring stage join"))
+        });
     }
+}
+
+#[test]
+fn a_majority_that_went_on_yields_to_a_forced_change() {
+    let dev = Dev::of(3);
+    dev.wait_until_settled();
+    admin(&dev, "bucket create shared");
+    dev.ok(&words("dev cut n1"));
+    let other = |line: &str| wait_until(line, || dev.through(2, &words(line)).result());
+    admin(&dev, "ring stage remove n2 --dead");
+    admin(&dev, "ring stage remove n3 --dead");
+    let plan = admin(&dev, "ring plan");
+    let digest = plan["digest"].as_str().unwrap();
+    admin(&dev, &format!("ring commit --force dev {digest}"));
+    admin(&dev, "ring wait");
+    admin(&dev, "bucket create kept --n 1");
+    admin(&dev, "put kept k survivor");
+    admin(&dev, "access revoke thief");
+    // The other side makes more changes than the survivor.
+    for number in 0..12 {
+        other(&format!("bucket create unknown{number}"));
+    }
+    other("put unknown0 k secret");
+    other("put shared k late");
+
+    dev.ok(&words("dev heal"));
+    for number in [2, 3] {
+        let http = HttpClient::of(&dev, number);
+        wait_until("a removed node is not ready", || {
+            http.get("/health/ready?admitted", &[]).status == 503
+        });
+    }
+    change_ring(&dev, "join n2 n3");
+    assert_eq!(dev.ok(&words("get kept k")).values(), ["survivor"]);
+    assert_eq!(dev.ok(&words("get shared k --r 3")).values(), ["late"]);
+    other("bucket create new");
+    assert!(
+        dev.through(2, &words("get new k --r 3"))
+            .values()
+            .is_empty()
+    );
+    // The revocation has survived, so only the second command has nothing to undo.
+    assert!(other("access reinstate thief")["warning"].is_null());
+    assert!(other("access reinstate thief")["warning"].is_string());
 }

@@ -25,8 +25,6 @@ use crate::model::versions::strong::apply::BucketFloor;
 pub(super) const FLOOR_MAX: u64 = 1 << 52;
 /// How many names of dropped strong buckets the cluster remembers.
 pub(super) const DROPPED_MAX: usize = 256;
-/// A forced ring change assumes that the lost majority has agreed on at most this many further epochs.
-const UNSEEN_EPOCHS: u64 = 64;
 
 /// What bounds all versions that the cluster has given out. The members agree on it with the buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +33,13 @@ pub(super) struct VersionHistory {
     time_us: u64,
     /// The first GC epoch of that change's epoch.
     gc_epoch: u64,
-    /// What restores and forced changes have added to the ceiling.
+    /// What restores have added to the ceiling.
     offset: u64,
     /// The names of dropped strong buckets.
     dropped: BTreeSet<String>,
     /// True if `dropped` may lack names.
     has_forgotten: bool,
-    /// The epoch of the last forced change; zero if there was none.
+    /// The first epoch that the last forced change has skipped; zero if there was none.
     pub(super) forced_in: RingEpoch,
 }
 
@@ -77,10 +75,9 @@ impl VersionHistory {
         }
     }
 
-    /// Records a forced change. The lost majority may have had epochs and buckets that no survivor knows.
+    /// Records a forced change. The lost majority may have had buckets that no survivor knows.
     pub(super) fn record_forced_change(&mut self, epoch: RingEpoch) {
         self.forced_in = epoch;
-        self.offset += UNSEEN_EPOCHS << 32;
         self.forget_dropped_names();
     }
 

@@ -127,10 +127,15 @@ impl Readiness {
         {
             return Ok(());
         }
+        let name = &self.host.name;
+        let remedy = if self.host.is_barred() {
+            format!("admit this one with quorate ring stage join {name}")
+        } else {
+            "start the others".to_owned()
+        };
         Err(Reply::Error(format!(
-            "CLUSTERDOWN {} reaches only {reached} of {members} nodes, and has no quorum: use another \
-             node, or start the others",
-            self.host.name
+            "CLUSTERDOWN {name} reaches only {reached} of {members} nodes, and has no quorum: use another \
+             node, or {remedy}"
         )))
     }
 

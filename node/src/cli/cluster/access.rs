@@ -159,6 +159,21 @@ async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option
     }))
 }
 
+/// Returns a warning if the cluster has no revocation of `subject` to undo.
+async fn check_revoked(client: &Client, subject: &Subject) -> Option<String> {
+    let access = timeout(LOOKUP_TIMEOUT, client.admin().access()).await;
+    let rules = access.ok()?.ok()?.rules;
+    let is_revoked = match subject {
+        Subject::User(name) => rules.revoked_users.contains(name),
+        Subject::Credential(id) => rules.revoked_credentials.contains(id),
+    };
+    (!is_revoked).then(|| {
+        format!(
+            "the cluster had not revoked {subject}; check the spelling, and revoked_tokens in each node.toml"
+        )
+    })
+}
+
 /// Adds to the failure of a revocation what still works without a majority.
 fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
     if let AccessChange::Revoke { subject, .. } = change
@@ -166,7 +181,10 @@ fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
     {
         let ids = match subject {
             Subject::Credential(id) => format!("\"{id}\""),
-            Subject::User(name) => format!("the ids of {name} from `access list`"),
+            Subject::User(name) => format!(
+                "the ids of {name} (`tls token` has printed them, and `access revoke --cert FILE` shows one; \
+                 `access list` may lack some)"
+            ),
         };
         failure.message = format!(
             "{}; without a majority, add {ids} to revoked_tokens in each node.toml, and send SIGHUP",
@@ -199,6 +217,8 @@ impl AccessCommand {
         } = &change
         {
             Box::pin(check_name(client, name, *even_own)).await?
+        } else if let AccessChange::Reinstate(subject) = &change {
+            Box::pin(check_revoked(client, subject)).await
         } else {
             None
         };
@@ -247,8 +267,8 @@ impl AccessCommand {
                 )
             };
             let mut lines = vec![done, spread];
-lines.extend(warning.map(|text| format!("warning: {text}")));
-lines
+            lines.extend(warning.map(|text| format!("warning: {text}")));
+            lines
         })
     }
 }

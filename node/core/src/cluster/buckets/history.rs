@@ -3,8 +3,11 @@
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
 
-use super::{COUNT_BITS, Catalogue};
+use super::{COUNT_BITS, CREATORS_MAX, Catalogue};
 use crate::model::versions::mode;
+
+/// A forced change skips this many ids of each node, because the lost majority may have used them.
+const UNSEEN_IDS: u64 = 1 << 20;
 
 impl Catalogue {
     /// Sets the random number that tells this cluster from all others, unless it is set already.
@@ -38,12 +41,17 @@ impl Catalogue {
         is_raised
     }
 
-    /// Records that the change for `epoch` is forced.
+    /// Records a forced change, which skips the epochs from `epoch` on.
     pub(crate) fn record_forced_change(&mut self, epoch: RingEpoch) {
         self.history.record_forced_change(epoch);
+        // A node that returns must not deliver the records of an unknown bucket to a new one with its id.
+        let first = self.incarnation();
+        for maker in 0..CREATORS_MAX {
+            *self.made.entry(maker).or_insert(first) += UNSEEN_IDS;
+        }
     }
 
-    /// Returns the epoch of the last forced change; zero if there was none.
+    /// Returns the first epoch that the last forced change has skipped; zero if there was none.
     pub(crate) const fn last_forced_epoch(&self) -> RingEpoch {
         self.history.forced_in
     }

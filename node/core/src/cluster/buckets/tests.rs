@@ -164,6 +164,16 @@ fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
 }
 
 #[test]
+fn a_forced_change_reuses_no_id_of_the_lost_majority() {
+    let mut survivor = Catalogue::founding(3);
+    let mut lost = survivor.clone();
+    create_strong(&mut lost, "unknown", None);
+    survivor.record_forced_change(RingEpoch::new(3));
+    create_strong(&mut survivor, "new", None);
+    assert!(survivor.is_dropped(lost.find("unknown").unwrap().id));
+}
+
+#[test]
 fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
     let mut catalogue = Catalogue::founding(3);
     catalogue.advance_history(RingEpoch::new(3), 5);
@@ -171,7 +181,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
     forced.record_forced_change(RingEpoch::new(3));
     assert_eq!(
         create_strong(&mut forced, "new", None),
-        Some((67 << 32) + 5_000)
+        Some((3 << 32) + 5_000)
     );
     for number in 0..=crate::cluster::floors::DROPPED_MAX {
         assert_eq!(

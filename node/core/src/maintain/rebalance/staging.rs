@@ -46,6 +46,10 @@ use crate::{
     storage::{Write, ring::META_STAGED_KEY},
 };
 
+/// A forced change skips this many epochs, because the lost majority may have used them. So its
+/// configuration replaces theirs if they return, and its fencing tokens are above theirs.
+const UNSEEN_EPOCHS: u64 = 1_000;
+
 fn invalid(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
@@ -297,17 +301,19 @@ impl RingChange {
         }
         let uuid = |node| self.directory_uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
-        let epoch = RingEpoch::new(stable.epoch.get() + 1);
+        let next = RingEpoch::new(stable.epoch.get() + 1);
+        let epoch = RingEpoch::new(next.get() + request.force.map_or(0, |_| UNSEEN_EPOCHS));
         let mut catalogue = catalogue_for_epoch(cx, epoch);
         catalogue.set_placements(&plan.old, &plan.buckets);
         if request.force.is_some() {
-            catalogue.record_forced_change(epoch);
+            catalogue.record_forced_change(next);
         }
         let is_loss = request.force.is_some() || !plan.dead.is_empty();
         if is_loss {
             catalogue.raise_floors();
         }
         let mut config = plan.begin(&stable, note, uuid);
+        config.epoch = epoch;
         if is_loss || !config.ring.rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
         }
