@@ -219,7 +219,9 @@ impl Gossip {
 
     /// Names the members of other sites. They help with a probe only if no other member can.
     pub fn set_distant(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        self.distant = nodes.into_iter().collect();
+        let distant = nodes.into_iter().collect();
+        self.are_neighbours_stale |= self.distant != distant;
+        self.distant = distant;
     }
 
     /// Returns what identifies this process: the id of the node's data directory, and its boot counter.

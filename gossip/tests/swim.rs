@@ -10,12 +10,16 @@ use quorate_ring::{NodeId, NodeUuid};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
 
+const SITE_DELAY: Duration = Duration::from_millis(40);
+
 struct Cluster {
     now: Instant,
     nodes: Vec<Option<Gossip>>,
     flying: BTreeMap<(Instant, u64), (usize, usize, Message)>,
     sent: u64,
     loss: f64,
+    /// This many of the first nodes are in another site.
+    distant: usize,
     rng: Pcg64Mcg,
 }
 
@@ -47,6 +51,7 @@ impl Cluster {
             flying: BTreeMap::new(),
             sent: 0,
             loss,
+            distant: 0,
             rng,
         }
     }
@@ -85,6 +90,8 @@ impl Cluster {
                 }
                 let delay = Duration::from_millis(self.rng.random_range(1..20));
                 let to = usize::try_from(to.get()).unwrap() - 1;
+                let crosses = (at < self.distant) != (to < self.distant);
+                let delay = delay + SITE_DELAY * u32::from(crosses);
                 self.flying
                     .insert((self.now + delay, self.sent), (at, to, message));
             }
@@ -117,6 +124,24 @@ fn a_large_cluster_has_few_neighbours_and_notices_a_tenth_of_its_members_die() {
     cluster.run(Duration::from_secs(20));
     assert!((0..10).all(|at| cluster.all_see(at, State::Down)));
     assert!((10..COUNT).all(|at| cluster.all_see(at, State::Up)));
+}
+
+#[test]
+fn every_node_soon_knows_how_far_a_small_site_is() {
+    const COUNT: usize = 40;
+    let mut cluster = Cluster::new(COUNT, 0.0, 1);
+    cluster.distant = 3;
+    for node in cluster.nodes[3..].iter_mut().flatten() {
+        node.set_distant((0..3).map(id));
+    }
+    cluster.run(Config::local().probe_interval * 12);
+    for node in cluster.nodes[3..].iter().flatten() {
+        assert!((0..3).all(|at| node.round_trip(id(at)) >= 2 * SITE_DELAY));
+    }
+    // The small site does not stay everybody's neighbour.
+    cluster.run(Config::local().probe_interval * 40);
+    let others = cluster.nodes[3..].iter().flatten();
+    assert!(others.filter(|node| node.is_neighbour(id(0))).count() <= 9);
 }
 
 #[test]

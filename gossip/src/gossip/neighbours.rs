@@ -6,6 +6,7 @@
 //! Membership at Scale with Rapid", 2018).
 //!
 //! One more neighbour, the *visitor*, changes every few seconds, so that any two members meet in the end.
+//! A node also keeps a neighbour in another site until it has measured a round trip to one.
 
 use std::collections::BTreeSet;
 
@@ -53,8 +54,21 @@ impl Gossip {
             self.visitor = *next.or_else(|| live.first()).unwrap_or(&self.visitor);
         }
         neighbours.extend(live.contains(&self.visitor).then_some(self.visitor));
+        if neighbours.is_disjoint(&self.distant) {
+            neighbours.extend(self.distant_to_measure(&live));
+        }
         self.neighbours = neighbours;
         self.are_neighbours_stale = false;
+    }
+
+    /// Returns a live member of another site, unless the round trip to one is known. Without that, timeouts
+    /// and backoffs are those of a single site.
+    fn distant_to_measure(&self, live: &[NodeId]) -> Option<NodeId> {
+        let distant = || live.iter().filter(|node| self.distant.contains(node));
+        let is_unknown = distant().all(|node| self.rows[node].distance.round_trip().is_zero());
+        // The visitor changes, so a member behind a broken link is not the choice for ever.
+        let next = distant().min_by_key(|node| node.get().wrapping_sub(self.visitor.get()));
+        next.copied().filter(|_| is_unknown)
     }
 
     pub(super) const fn is_visit_over(&self) -> bool {
