@@ -91,7 +91,7 @@ pub(crate) fn apply(
         },
         expiry,
         sight: sight(&write, &context, edit),
-        sees_expired: edit.kind == EditKind::Delete || has_read_before_expiry(&context, &new),
+        sees_expired: sees_expired(&context, &new, edit),
         baseline,
         is_rank_certain: write.sent_ms.is_none() || has_dated_id(&write),
     };
@@ -128,6 +128,12 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
         });
     });
     new
+}
+
+/// True if a write also replaces expired entries. Only a writer who has read after the expiry spares them:
+/// it has decided without their values.
+fn sees_expired(context: &Context, document: &Document, edit: Edit) -> bool {
+    edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
 }
 
 /// True if the writer was shown a document, but nothing of what has been written since the last expiry.

@@ -279,6 +279,21 @@ fn blind_puts_restore_conflicts_and_a_whole_put_ends_them() {
 }
 
 #[test]
+fn a_write_without_a_context_replaces_the_same_fields_before_and_after_an_expiry() {
+    for at in [9, 11] {
+        for (write, expected) in [
+            (put(at, r#"{"c":1}"#), r#"{"c":1}"#),
+            (patch(at, r#"{"a":null,"c":1}"#), r#"{"b":0,"c":1}"#),
+        ] {
+            let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).until(10));
+            replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
+            replicas.write(1, &write.until(50));
+            assert_eq!(replicas.heal(), expected, "at {at}");
+        }
+    }
+}
+
+#[test]
 fn a_renewal_keeps_the_whole_document_although_a_replica_has_expired_it() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
     replicas.write(0, &Request::new(EditKind::Renew, 5, "").until(50));
