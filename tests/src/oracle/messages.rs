@@ -57,7 +57,8 @@ type RecordInRequest = (NodeId, RpcId, usize);
 #[derive(Debug, Default)]
 struct Life {
     began: u64,
-    /// True once another node has answered this process's start-up announcement.
+    /// True once another node has answered this process's start-up announcement. The only member of a ring
+    /// has nobody to ask, and stays accepted when the ring grows.
     heard: bool,
     /// True if the process started on a data directory whose outdated records were not all set aside
     /// (quarantined) yet.
@@ -116,6 +117,7 @@ impl World {
         let disk = &self.processes[node].disk;
         let life = Life {
             began: self.now,
+            heard: self.rings.newest().concerned() == [self.processes[node].id],
             quarantining: disk.synced(Table::Meta, META_QUARANTINE_KEY).is_some(),
             ..Life::default()
         };
