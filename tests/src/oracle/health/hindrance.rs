@@ -208,9 +208,13 @@ impl World {
         // The quorum has answered, but the silent owner may still apply the write, so "no" would be wrong.
         let is_no = |words: &&str| error.message.contains(*words);
         let has_silent_coordinator = error.code == ErrorCode::UnknownOutcome
-            && ["has no value to renew", "that the context has seen"]
-                .iter()
-                .any(is_no)
+            && [
+                "has no value to renew",
+                "has siblings; nothing was renewed",
+                "that the context has seen",
+            ]
+            .iter()
+            .any(is_no)
             && owners.iter().any(|owner| !healthy.contains(owner));
         if has_silent_coordinator {
             let reason = "a write does not fit its key, and its first coordinator is silent";
