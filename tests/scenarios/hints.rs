@@ -1,7 +1,8 @@
 //! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
 //! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
 
-use quorate_sim::{Options, clients::history::Seen, story::Story};
+use quorate_sim::{Options, clients::history::Seen, oracle::Excuses, story::Story};
+use quorate_store::memory::Image;
 use quorate_wire::Condition;
 
 const KEY: u32 = 0;
@@ -88,6 +89,52 @@ fn fallback_mints_after_handoff() {
     );
     start(&mut story, &[a, b, c]);
     assert_eq!(story.get(c, KEY, 3).ops(), [first, second]);
+    story.end();
+}
+
+/// While a fallback waits for the last acknowledgement, it delivers its own hint, and a replica that has
+/// answered loses its disk. The write succeeds, and the two copies that are left preserve it.
+#[test]
+fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
+    let mut options = sloppy(105);
+    options.nodes = 4;
+    options.extras.wipe = true;
+    let mut story = Story::with(options);
+    let [a, b, c] = owners(&story);
+    let f = others(&story)[0];
+    let set_cut = |story: &mut Story, is_cut| {
+        for node in [a, b, c] {
+            story.world.network.set_cut(f, node, is_cut);
+        }
+    };
+    set_cut(&mut story, true);
+    let write = story.prepare(KEY, false, None, Condition::None);
+    story.world.history.ops[write.at()].w = 3;
+    let serial = story.start(f, write);
+    story.wait(900); // the forwards to all owners are lost
+    story.world.pause(c);
+    set_cut(&mut story, false);
+    story.wait(100);
+    set_cut(&mut story, true); // no other node may take over
+    story.world.network.set_cut(f, a, false);
+    story.wait(300);
+    assert_eq!(
+        hints(&story, f),
+        0,
+        "the coordinator has delivered its hint"
+    );
+    assert!(story.world.stored(b, KEY).is_some());
+    story.world.replace_directory(b, None, Image::default());
+    story.world.resume(c);
+    assert_eq!(story.hear(serial).ops(), [write]);
+    let excuses = Excuses::take().to_string();
+    assert!(
+        excuses.contains("the coordinator cannot know yet"),
+        "{excuses}"
+    );
+    set_cut(&mut story, false);
+    start(&mut story, &[b]);
+    assert_eq!(story.get(b, KEY, 3).ops(), [write]);
     story.end();
 }
 

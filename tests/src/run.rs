@@ -75,7 +75,7 @@ const LISTING_MAX: u64 = 60 * SECOND;
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
     // Reset this thread's counts of tolerated results, which a run that panicked may have left behind.
-    Excuses::take();
+    drop(Excuses::take());
     let mut world = World::new(options, print);
     world.queue.plan(SECOND / 10, Event::Operation);
     if world.options.ring_interval.is_some() {

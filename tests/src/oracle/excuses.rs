@@ -32,7 +32,8 @@ pub(crate) fn excuse_if(applies: bool, promise: &'static str, reason: &'static s
 
 impl Excuses {
     /// Returns this thread's counts of tolerated wrong results, and resets them.
-    pub(crate) fn take() -> Self {
+    #[must_use]
+    pub fn take() -> Self {
         COUNTED.take()
     }
 

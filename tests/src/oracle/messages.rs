@@ -521,10 +521,23 @@ impl World {
             let key = self.history.op(index).key;
             let w = self.history.op(index).w;
             // A fallback or a former replica may have handed its copy over and deleted it. That is fine if W
-            // nodes still hold the write.
+            // nodes still hold the write, or have lost it where the coordinator cannot know that.
             if holder == node || !self.layout.owners[index_of(key)].contains(&holder) {
                 let all = 0..self.processes.len();
-                if usize::from(w) <= all.filter(|node| self.covers(*node, index)).count() {
+                let (held, lacking): (Vec<_>, Vec<_>) =
+                    all.partition(|node| self.covers(*node, index));
+                let lost_unnoticed = lacking.iter().filter(|other| {
+                    let lost_at = self.message_oracle.lost_at.get(other);
+                    named.contains(&self.processes[**other].name)
+                        && !is_doubted(other)
+                        && lost_at.is_some_and(|at| self.history.op(index).started < *at)
+                });
+                let missing = usize::from(w).saturating_sub(held.len());
+                let reason =
+                    "a replica has lost its directory, and the coordinator cannot know yet";
+                if missing == 0
+                    || excuse_if(missing <= lost_unnoticed.count(), receipts::PROMISE, reason)
+                {
                     continue;
                 }
             }

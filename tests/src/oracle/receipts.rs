@@ -10,7 +10,7 @@ use quorate_ring::RingEpoch;
 
 use super::Broken;
 
-const PROMISE: &str = "receipts (P1, W8, W9)";
+pub(crate) const PROMISE: &str = "receipts (P1, W8, W9)";
 
 /// Reports that a replica acknowledges a write that arrived under an older ring, although the key has
 /// moved since.
