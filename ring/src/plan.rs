@@ -412,7 +412,7 @@ fn losses(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
         warnings.push(format!(
             "a majority is given up: this needs commit --force. Stop {} first, and keep them \
              stopped. If they are only cut off, both sides go on as clusters: every lock can have \
-             two holders, and what the other side acknowledges is lost",
+             two holders, and what the other side acknowledges is lost unless its nodes join again",
             names.join(", ")
         ));
     }

@@ -280,6 +280,13 @@ impl Outbox {
         configs.max_by_key(|config| config.epoch)
     }
 
+    /// True if this GC epoch of `slot`, or a higher one, is on its way to the disk.
+    pub(crate) fn is_storing_gc_epoch(&self, slot: u8, gc_epoch: GcEpoch) -> bool {
+        self.writes.values().any(|then| {
+            matches!(then, Continuation::Raised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
+        })
+    }
+
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         if output.is_none() {

@@ -182,8 +182,8 @@ fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
         let ids = match subject {
             Subject::Credential(id) => format!("\"{id}\""),
             Subject::User(name) => format!(
-                "the ids of {name} (`tls token` has printed them, and `access revoke --cert FILE` shows one; \
-                 `access list` may lack some)"
+                "the ids of {name} (`tls token` has printed them, and `access revoke --cert FILE` shows one \
+                 as it tries to revoke it; `access list` may lack some)"
             ),
         };
         failure.message = format!(

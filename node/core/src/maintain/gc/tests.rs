@@ -469,6 +469,21 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
 }
 
 #[test]
+fn many_reports_of_a_gc_epoch_cause_one_write() {
+    let mut fixture = Fixture::new(3);
+    let ring = fixture.config().epoch;
+    let first = GcEpoch::ZERO.next(ring);
+    fixture.hold_disk();
+    for _ in 0..10 {
+        for (slot, gc_epoch) in [(7, first), (7, first.next(ring)), (8, first)] {
+            let body = GcMessage::Behind { slot, gc_epoch };
+            fixture.hear(2, Message::Gc { id: RpcId(0), body });
+        }
+    }
+    assert_eq!(fixture.lose_held(), 3);
+}
+
+#[test]
 fn a_blocked_slot_that_fills_the_queue_does_not_starve_the_others() {
     let (mut fixture, key) = deleted();
     fixture.node.shared.cluster.limits.gc_interval = Duration::from_secs(1);

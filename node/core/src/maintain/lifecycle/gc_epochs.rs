@@ -39,6 +39,11 @@ impl Directory {
         if !concerned || !known || gc_epoch <= cx.replica.gc_epochs.of(slot) {
             return;
         }
+        // Each refused request reports the GC epoch again, until it is durable here. A write for each report
+        // would delay the next GC epoch, and so cause ever more reports.
+        if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
+            return;
+        }
         store_gc_epoch(
             cx,
             GcEpochRaise {

@@ -481,7 +481,11 @@ impl ForwardOp {
             return cx.finish(self.origin, response);
         }
         if self.deadline <= now {
-            let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
+            let mut tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
+            if tried.is_empty() {
+                // Every attempt was refused as stale.
+                tried.extend(&self.coordinators.owners);
+            }
             let names = cx.cluster.names(tried).join(", ");
             let key = &self.coordinators.record_key;
             // The coordinator has the same deadline, so its own error cannot arrive in time. If this

@@ -238,6 +238,17 @@ fn a_replica_with_another_ring_is_asked_again_soon() {
 }
 
 #[test]
+fn a_timeout_after_stale_attempts_names_the_replicas() {
+    let mut fixture = Fixture::new(5);
+    let put = fixture.put(&fixture.key(false), |write| write.timeout_ms = 4);
+    let first = forwarded(&mut fixture).remove(0);
+    is_stale(&mut fixture, &first);
+    fixture.pass(10);
+    let reply = format!("{:?}", fixture.reply(put));
+    assert!(reply.contains("no answer in time from n"), "{reply}");
+}
+
+#[test]
 fn an_old_refusal_says_nothing_about_a_later_attempt() {
     let (mut fixture, put, first) = forwarding();
     is_stale(&mut fixture, &first);
