@@ -193,3 +193,30 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
         story.end();
     }
 }
+
+/// A full disk delays the deletion. Once the ring has settled, the operator may switch the node off.
+#[test]
+fn a_node_that_leaves_is_not_empty_before_it_has_deleted_a_dropped_bucket() {
+    let mut story = with_long_timeouts(384, 0);
+    let records = |story: &Story| {
+        story.world.processes[4]
+            .disk
+            .objects()
+            .map_or(0, |all| all.len())
+    };
+    story.fill_bucket(0, "gone", 3, 2_000);
+    let digest = story.stage(0, &[(Stage::Leave, 4)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    while story.config().phase != Phase::Stable {
+        story.wait(1);
+    }
+    let drop = story.start_bucket(0, BucketChange::Drop.of("gone"));
+    story.hear_bucket(drop).expect("the ring is stable");
+    story.world.processes[4].disk.set_full(true);
+    assert!(records(&story) > 0);
+    story.wait(30_000);
+    story.world.processes[4].disk.set_full(false);
+    story.wait_until_settled();
+    assert_eq!(records(&story), 0);
+    story.end();
+}

@@ -206,8 +206,14 @@ impl Cleanup {
         if self.table == Table::Index {
             return self.delete_index_entries(cx, page);
         }
+        let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
-            if let Some(key) = RecordKey::parse(&store_key).filter(|key| is_unowned(cx, key)) {
+            let Some(key) = RecordKey::parse(&store_key) else {
+                continue;
+            };
+            // A node that has left is switched off once it is clean, so it waits for `sync::drops` too.
+            self.must_repeat |= has_left && cx.cluster.catalogue.is_dropped(key.bucket);
+            if is_unowned(cx, &key) {
                 let reached = millionths_below(key.token);
                 let meter = self
                     .meter
