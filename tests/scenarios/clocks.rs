@@ -1,6 +1,8 @@
 //! Wrong clocks with last-write-wins, and values that expire.
 
-use quorate_sim::{Options, story::Story};
+use std::time::Duration;
+
+use quorate_sim::{Options, faults::nemesis::Fault, story::Story};
 use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
@@ -139,5 +141,29 @@ fn the_first_write_after_a_start_waits_for_the_lease_of_timestamps() {
     story.wait(5);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [op]);
+    story.end();
+}
+
+/// The client may have given up on the delayed write, and written again through another node.
+#[test]
+fn a_write_that_waits_long_for_the_lease_does_not_overtake_a_later_one() {
+    let mut options = Options::calm(71);
+    options.lww = true;
+    options.sloppy = true;
+    options.workload.timeout = Duration::from_secs(5);
+    let mut story = Story::with(options);
+    let [a, b] = [0, 1].map(|position| story.owner(KEY, position));
+    story.world.crash(a, None);
+    story.wait(10_000);
+    story.world.inject(Fault::HangingReads(a, 2_500_000_000));
+    story.world.start(a);
+    story.wait(100);
+    let delayed = story.prepare(KEY, false, None, Condition::None);
+    let serial = story.start(a, delayed);
+    story.wait(2_000);
+    let (later, _) = story.put(b, KEY, None);
+    assert!(story.world.history.op(delayed).dots.is_empty());
+    assert_eq!(story.hear(serial).code(), None);
+    assert_eq!(story.get(b, KEY, 3).ops(), [later]);
     story.end();
 }

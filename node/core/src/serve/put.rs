@@ -501,8 +501,8 @@ impl WriteOp {
     fn continue_if_leased(&mut self, cx: &mut Cx<'_>) -> Flow {
         if cx.is_renewing_stamp_lease() {
             self.phase = WritePhase::AwaitingLease(cx.now.mono + LEASE_CHECK_INTERVAL);
-        } else if self.request.is_none() {
-            // The forwarding node may have asked another coordinator meanwhile.
+        } else if self.request.is_none() || self.write.timing.is_late(cx) {
+            // The forwarding node or the client may have asked another coordinator meanwhile.
             self.write.timing.mark_as_possible_retry();
             return self.start_read_or_fail(cx);
         } else if self.has_read {

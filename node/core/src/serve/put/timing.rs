@@ -132,6 +132,11 @@ impl Timing {
         }
     }
 
+    /// True if the write was first sent more than [`LATE_MS`] ago.
+    pub(crate) fn is_late(&self, cx: &Cx<'_>) -> bool {
+        Some(self.issued_ms.saturating_add(LATE_MS)) < cx.cluster_time_ms()
+    }
+
     /// Records that the write has waited so long that another coordinator may have applied it.
     pub(crate) const fn mark_as_possible_retry(&mut self) {
         self.retry = true;
