@@ -10,6 +10,7 @@ use quorate_sim::{
         LWW_BUCKET, STRONG_BUCKET, SiteOptions,
         sites::{OVERLAP, PLACEMENT, STRONG_PLACEMENT},
     },
+    oracle::Excuses,
     story::{
         Story,
         admin::{Stage, commit},
@@ -486,6 +487,35 @@ fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
         put(&mut story, US, STRONG_BUCKET, None).0,
         Some(ErrorCode::Unavailable)
     );
+}
+
+/// The site cannot tell an abort from a forced commit that has given its strong keys to the other site.
+#[test]
+fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
+    let mut options = options_of(&[4, 3], "eu=3,us=3", "us=3");
+    options.strong.clients = 1;
+    options.strong.timeout_ms = 3_000;
+    let mut story = Story::with(options);
+    let us = 4;
+    stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
+    commit_staged(&mut story);
+    story.wait(300);
+    story.world.cut_site(0, true, true);
+    story.wait(4_000);
+    story.ring(EU, RingRequest::Abort).expect("an abort");
+    story.world.plan_strong();
+    story.wait(15_000);
+    let refusal = put(&mut story, us, STRONG_BUCKET, None).0;
+    assert_eq!(refusal, Some(ErrorCode::Unavailable));
+    let excuse = "cannot learn of the ring";
+    assert!(Excuses::take().to_string().contains(excuse));
+
+    story.world.cut_site(0, false, false);
+    story.wait(3_000);
+    let _ = Excuses::take();
+    assert_eq!(put(&mut story, us, STRONG_BUCKET, None).0, None);
+    story.wait(10_000);
+    assert!(!Excuses::take().to_string().contains(excuse));
 }
 
 #[test]

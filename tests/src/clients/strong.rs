@@ -398,7 +398,7 @@ fn request(
 
 impl World {
     /// Schedules the first operation of every client of strong keys.
-    pub(crate) fn plan_strong(&mut self) {
+    pub fn plan_strong(&mut self) {
         for client in 0..self.strong.options.clients {
             let pause = self.strong.rng.exponential(self.strong.options.interval);
             self.queue

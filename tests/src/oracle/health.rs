@@ -5,9 +5,13 @@ mod feed;
 mod hindrance;
 mod strong;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
+use quorate_ring::ClusterConfig;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
 use self::hindrance::{Refusals, Route, merging_key};
@@ -62,6 +66,8 @@ pub struct Health {
     changed: u64,
     /// When the ring last changed.
     ring_changed: u64,
+    /// For each node, when it adopted which cluster configuration.
+    adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
     /// The records of counters and documents that were damaged, by node and token.
@@ -103,6 +109,7 @@ impl Health {
             refused_at: vec![None; nodes],
             changed: 0,
             ring_changed: 0,
+            adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
             damaged: BTreeSet::new(),
             refusals: BTreeMap::new(),
@@ -118,6 +125,11 @@ impl Health {
     /// Records that a client has cancelled a request.
     pub fn cancel(&mut self, serial: u64) {
         self.cancelled.insert(serial);
+    }
+
+    /// Records that a node has adopted a cluster configuration.
+    pub fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>, now: u64) {
+        self.adoptions[node].insert(now, Arc::clone(config));
     }
 
     /// Records that the ring has changed.

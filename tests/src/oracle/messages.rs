@@ -203,6 +203,7 @@ impl World {
 
     /// Records and checks a cluster configuration that a node has adopted.
     pub(crate) fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>) {
+        self.health.adopted(node, config, self.now);
         self.check_ring(config);
         self.crash_during_quarantine(node, config);
     }

@@ -17,6 +17,8 @@ use crate::{
     world::{World, layout::TOKEN_SEED},
 };
 
+const OLDER_RING: &str = "a node cannot learn of the ring in which it has a majority";
+
 impl World {
     /// Checks that a node refuses a request for a strong key only if it lacks a healthy majority.
     pub(crate) fn check_strong_refusal(
@@ -49,12 +51,35 @@ impl World {
         if is_refusal(error)
             && error.limit != Some(Limit::RememberedOperations)
             && !excuse_if(is_busy, PROMISE, "the asked node or an owner is at a limit")
+            && !excuse_if(
+                self.is_cut_off_in_an_older_ring(node, key, began),
+                PROMISE,
+                OLDER_RING,
+            )
         {
             let name = &self.processes[node].name;
             let config = self.rings.newest();
             let broken = refused(name, key, config, error, self.now);
             self.rule(Err(broken));
         }
+    }
+
+    /// Returns whether `node` lacks a majority in the newest configuration that it or any node within its
+    /// reach has. It must refuse then, whatever the other side of a network partition has decided since.
+    fn is_cut_off_in_an_older_ring(&self, node: usize, key: &Bytes, began: u64) -> bool {
+        let since = began.saturating_sub(SETTLED);
+        let reached = (0..self.processes.len()).filter(|other| {
+            let serves = self.health.nodes[*other].since(Degree::Serves);
+            serves.is_some_and(|at| at <= since) && self.hear_each_other(node, *other, since)
+        });
+        let known = reached
+            .filter_map(|other| self.health.adoptions[other].range(..=since).next_back())
+            .max_by_key(|(_, config)| config.epoch);
+        let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
+        let healthy = self.voters_around(node, since);
+        known.is_some_and(|(_, config)| {
+            !has_majorities(config, token, self.layout.strong_placement, &healthy)
+        })
     }
 
     /// Returns whether `node`, or an owner of the key, has met one of its limits since the request `began`.
