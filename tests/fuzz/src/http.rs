@@ -20,6 +20,7 @@ const TIMEOUT: Duration = if cfg!(test) {
 } else {
     Duration::from_secs(2)
 };
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const BUCKETS: [(&str, &str); 5] = [
     ("a", r#"{"sorted":true,"feed_ms":3600000}"#),
     ("a/indexes/i", r#"{"pointer":"/a"}"#),
@@ -54,8 +55,25 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
             (status < 400).then_some(())
         }
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
+        Err(_) if is_taken_for_http2(input) => None,
         Err(error) => panic!("no answer to {}: {error}", input.escape_ascii()),
     }
+}
+
+/// If hyper cannot parse a request, and finds the preface of HTTP/2 next, it closes the connection without an
+/// answer in HTTP/1. Such a request must get 400 without the preface.
+fn is_taken_for_http2(input: &[u8]) -> bool {
+    let mut plain = input.to_vec();
+    for at in 0..input.len() {
+        if input[at..].starts_with(HTTP2_PREFACE) {
+            plain[at] = b'?';
+        }
+    }
+    plain != input
+        && matches!(
+            NODE.with(|node| node.send(&plain, &node.writer, WAIT_MAX)),
+            Ok(400)
+        )
 }
 
 struct HttpNode {
