@@ -20,6 +20,8 @@ const TIMEOUT: Duration = if cfg!(test) {
 } else {
     Duration::from_secs(2)
 };
+/// A connection that begins with this byte speaks TLS, so it gets an alert and no answer in HTTP.
+const TLS_HANDSHAKE: u8 = 0x16;
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const BUCKETS: [(&str, &str); 5] = [
     ("a", r#"{"sorted":true,"feed_ms":3600000}"#),
@@ -55,7 +57,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
             (status < 400).then_some(())
         }
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
-        Err(_) if is_taken_for_http2(input) => None,
+        Err(_) if input.starts_with(&[TLS_HANDSHAKE]) || is_taken_for_http2(input) => None,
         Err(error) => panic!("no answer to {}: {error}", input.escape_ascii()),
     }
 }
