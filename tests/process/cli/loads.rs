@@ -56,7 +56,7 @@ fn begin(dev: &Dev, args: &[&str]) -> Child {
 
 /// Repeats a load, and checks that it skips what is done.
 fn resume(dev: &Dev, args: &[&str]) -> Value {
-    let note = format!("going on after {} ", checkpoint(dev).unwrap());
+    let note = format!("resuming after {} ", checkpoint(dev).unwrap());
     let output = dev.output(args);
     assert!(
         String::from_utf8_lossy(&output.stderr).contains(&note),
@@ -67,7 +67,7 @@ fn resume(dev: &Dev, args: &[&str]) -> Value {
 }
 
 #[test]
-fn a_killed_import_or_restore_goes_on_where_it_was() {
+fn a_killed_import_resumes_and_a_killed_restore_checks_every_key_again() {
     let dev = Dev::start();
     let text = lines(4 * KEYS);
     fs::write(
@@ -93,7 +93,31 @@ fn a_killed_import_or_restore_goes_on_where_it_was() {
         [4 * KEYS + 1, 1, 2]
     );
     dev.ok(&words("backup saved"));
-    assert_eq!(kill_and_resume("restore saved --as copy")["keys"], 4 * KEYS);
+    // Both an export and a restore proceed in the order of the tokens.
+    let exported = dev
+        .plain(&words("export default --format tsv"))
+        .output()
+        .unwrap()
+        .stdout;
+    let exported = String::from_utf8(exported).unwrap();
+    let keys: Vec<&str> = exported.split_whitespace().step_by(2).collect();
+    let mut restore = dev
+        .command(&words("restore saved --as copy"))
+        .spawn()
+        .unwrap();
+    wait_until("a part is restored", || {
+        dev.output(&["get", "copy", keys[KEYS / 2]])
+            .status
+            .success()
+    });
+    restore.kill().unwrap();
+    assert!(!restore.wait().unwrap().success(), "it was interrupted");
+    dev.refused(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
+    dev.ok(&["delete", "copy", keys[1]]);
+    assert_eq!(
+        dev.ok(&words("restore saved --as copy")).json["keys"],
+        4 * KEYS
+    );
     assert_has(&dev, "copy", &text);
     dev.refused(6, "conflict", &words("restore saved --as copy"));
 }

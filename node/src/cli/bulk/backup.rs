@@ -43,7 +43,7 @@ use self::{
 };
 use super::{
     progress::ProgressTask,
-    record::{Pages, ValuePage, still_exists},
+    record::{Pages, ValuePage, bucket_id, still_exists},
     tally::BulkTally,
 };
 use crate::cli::{
@@ -402,11 +402,12 @@ impl BucketCopy {
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source = Pages::new(client, &settings, seed, r, retry_for, cursor, tally).paced();
+        let mut source = Pages::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
         if let Some(chain) = &*earlier {
             source = source.since(Box::new(chain.outlines(&name)));
             if let Some((changed, _)) = changed {
-                source = source.listed(Box::new(changes::listing(chain, &settings, changed)));
+                let listing = changes::listing(chain, &settings, bucket_id(&settings)?, changed);
+                source = source.listed(Box::new(listing));
             }
         }
         let reading = async move {

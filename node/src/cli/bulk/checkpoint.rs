@@ -1,7 +1,8 @@
-//! Remembers how far an import or a restore has come, so that the same command goes on from there.
+//! Records the progress of an import, so that the same command can resume it. A restore only records here
+//! that it has started.
 //!
 //! Each bucket has one small file in the user's state directory. It has a hash that names the input, and the
-//! number of the line or record up to which all are acknowledged. Loading another input replaces the file.
+//! number of the line up to which all are acknowledged. Loading another input replaces the file.
 //! Writing a line again is harmless. So the file is not synced, and a command also works without it.
 
 use std::{
@@ -80,8 +81,8 @@ impl Checkpoint {
         };
         if is_there {
             note(&format!(
-                "going on after {skipped} lines that an interrupted run has written to {bucket}; to \
-                 begin again, delete {}",
+                "resuming after {skipped} lines that an interrupted import wrote to {bucket}; to \
+                 start from the beginning, delete {}",
                 path.display()
             ));
         } else {
@@ -152,7 +153,8 @@ impl Checkpoint {
     }
 
     /// Notes that a line was not written. The checkpoint stays before it, so the next run reports it too.
-    pub(super) fn left_out(&self, number: u64, failure: Option<&Failure>) {
+    pub(super) fn left_out(&self, number: u64, failure: &Failure) {
+        self.note_failure(failure);
         let mut lines = self.lines();
         lines.open.remove(&number);
         lines.first_unwritten = Some(
@@ -160,12 +162,14 @@ impl Checkpoint {
                 .first_unwritten
                 .map_or(number, |first| first.min(number)),
         );
-        lines.is_worth_repeating |= failure.is_some_and(|failure| {
-            matches!(
-                failure.code,
-                ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
-            )
-        });
+    }
+
+    /// Keeps the checkpoint after the command ends, if this failure is temporary.
+    pub(super) fn note_failure(&self, failure: &Failure) {
+        self.lines().is_worth_repeating |= matches!(
+            failure.code,
+            ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
+        );
     }
 
     fn save(&self, reached: u64) {
@@ -187,10 +191,11 @@ impl Checkpoint {
     }
 }
 
-/// The name differs for another cluster, and for a bucket that was created again.
+/// The name differs for another cluster, and for a bucket that was created again. A bucket whose id is
+/// unknown has no checkpoint.
 async fn path_for(client: &Client, bucket: &BucketInfo) -> Option<PathBuf> {
     let seed = tools::ring(client).await.ok()?.ring.seed();
-    let name = format!("load-{seed:x}-{:x}", bucket.id.unwrap_or_default());
+    let name = format!("load-{seed:x}-{:x}", bucket.id?);
     Some(state_dir()?.join(name))
 }
 
@@ -215,7 +220,7 @@ mod tests {
             let begun: Vec<u64> = (1..=1_000).filter(|line| checkpoint.begin(*line)).collect();
             for line in begun.into_iter().rev().filter(|line| *line != unanswered) {
                 if line == failed {
-                    checkpoint.left_out(line, None);
+                    checkpoint.left_out(line, &Failure::usage("bad line"));
                 } else {
                     checkpoint.written(line);
                 }

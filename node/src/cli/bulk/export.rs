@@ -89,7 +89,7 @@ impl ExportArgs {
             retry_for,
             Bytes::new(),
             &tally,
-        );
+        )?;
         out.begin_items();
         while let Some(page) = pages.next().await? {
             if let Some((_, failure)) = page.damaged.into_iter().next() {

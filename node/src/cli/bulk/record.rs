@@ -14,5 +14,5 @@ pub(crate) use self::{
     },
     conflicts::conflict_layers,
     line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, name},
-    pages::{Outline, Pages, ValuePage, still_exists},
+    pages::{Outline, Pages, ValuePage, bucket_id, still_exists},
 };

@@ -81,6 +81,7 @@ pub(super) async fn since(
 pub(super) fn listing<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,
+    id: BucketId,
     changed: BTreeSet<KeyPosition>,
 ) -> impl Iterator<Item = (KeyItem, Bytes)> + 'a {
     let mut known = chain
@@ -100,13 +101,12 @@ pub(super) fn listing<'a>(
         })
     });
     listed.map(
-        |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
+        move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
             let stored = if bucket.sorted {
                 name::of_item(&key, &sort)
             } else {
                 key.clone()
             };
-            let id = BucketId(bucket.id.unwrap_or_default());
             let cursor = listing_cursor(
                 chain.newest().seed,
                 &RecordKey::new(token.get(), id, stored),

@@ -122,12 +122,6 @@ pub(super) struct BackupDamage {
     pub(super) files: Vec<String>,
 }
 
-impl BackupDamage {
-    pub(super) const fn is_found(&self) -> bool {
-        !self.files.is_empty()
-    }
-}
-
 impl BackupChain {
     /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
     /// or else is beside its successor.

@@ -1,4 +1,7 @@
 //! `quorate restore`: brings a backup into a cluster of any size.
+//!
+//! A repeated restore compares every key with the cluster again, because clients may have changed the keys that
+//! an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
 use std::{
     cell::RefCell,
@@ -218,9 +221,14 @@ impl RestoreArgs {
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             check_name(name)?;
-            let bucket = existing.iter().find(|bucket| bucket.name == *name);
+            // The list lacks the ids of the buckets.
+            let bucket = if existing.iter().any(|bucket| bucket.name == *name) {
+                Some(client.admin().bucket(name).await?)
+            } else {
+                None
+            };
             let replicas = Replicas::choose(&part.settings, &ring, &existing);
-            if let Some(bucket) = bucket {
+            if let Some(bucket) = &bucket {
                 self.check(client, chain, part, bucket).await?;
             } else if let Some(instead) = &replicas.instead {
                 note(&format!(
@@ -234,7 +242,7 @@ impl RestoreArgs {
             }
             goals.push(Destination {
                 part,
-                bucket: bucket.cloned(),
+                bucket,
                 replicas,
                 name,
             });
@@ -313,7 +321,7 @@ impl RestoreArgs {
             }
             None => None,
         };
-        let bucket = match &goal.bucket {
+        let mut bucket = match &goal.bucket {
             None if self.dry_run => return Ok(None),
             None => {
                 let settings = BucketInfo {
@@ -337,6 +345,11 @@ impl RestoreArgs {
                 client.admin().set_bucket(goal.name, changes.into()).await?
             }
             Some(bucket) => bucket.clone(),
+        };
+        // The response to a change lacks the id, which names the checkpoint and reveals a dropped bucket.
+        bucket.id = match &goal.bucket {
+            Some(existing) => existing.id,
+            None => client.admin().bucket(goal.name).await?.id,
         };
         let is_missing =
             |index: &&IndexInfo| bucket.indexes.iter().all(|other| other.name != index.name);
@@ -386,18 +399,13 @@ impl RestoreArgs {
         let damage = RefCell::new(BackupDamage::default());
         let mut writes = JoinSet::new();
         let mut bytes = 0;
-        for (number, ((_, key), found)) in (1..).zip(chain.records(&settings.name, &damage)) {
-            // The numbers of the records after a damaged one may differ in the next run.
-            if damage.borrow().is_found() {
-                checkpoint.left_out(number, None);
-            }
+        for ((_, key), found) in chain.records(&settings.name, &damage) {
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
-                    checkpoint.left_out(number, None);
                     sum.count_damaged(&settings.name, key);
                     continue;
                 }
@@ -411,31 +419,14 @@ impl RestoreArgs {
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
-            checkpoint.confirm(&apply.client, goal.name, &key).await;
-            if !checkpoint.begin(number) && !damage.borrow().is_found() {
-                let has_expired = record.has_expired(tools::time_ms(&apply.client));
-                let outcome = if has_expired {
-                    RecordResult::Expired
-                } else {
-                    RecordResult::Same
-                };
-                counts.take(Ok((record, Ok(outcome))), sum)?;
-                tally.done(1);
-                // The connections and the progress display need this thread too.
-                tokio::task::coop::consume_budget().await;
-                continue;
-            }
             bytes += record.bytes();
             let checkpoint = checkpoint.clone();
             let apply = apply.clone();
             let tally = tally.clone();
             writes.spawn(async move {
                 let outcome = apply.run(&record, &tally).await;
-                match &outcome {
-                    Ok(RecordResult::Kept) | Err(_) => {
-                        checkpoint.left_out(number, outcome.as_ref().err());
-                    }
-                    Ok(_) => checkpoint.written(number),
+                if let Err(failure) = &outcome {
+                    checkpoint.note_failure(failure);
                 }
                 tally.done(1);
                 (record, outcome)

@@ -178,7 +178,7 @@ impl ImportWorker {
                     failure.message = format!("key {}: {failure}", show_name(&line.key));
                 }
                 self.tally.failed(line.number, &failure);
-                self.checkpoint.left_out(line.number, Some(&failure));
+                self.checkpoint.left_out(line.number, &failure);
             }
         }
         Ok(())

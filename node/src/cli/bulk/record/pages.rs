@@ -106,7 +106,7 @@ impl<'a> Pages<'a> {
         retry_for: Option<Duration>,
         cursor: Bytes,
         tally: &'a BulkTally,
-    ) -> Self {
+    ) -> Result<Self, Failure> {
         let reader = ValueReader {
             client,
             bucket: &bucket.name,
@@ -115,8 +115,8 @@ impl<'a> Pages<'a> {
             retry_for: retry_for.unwrap_or(RETRY_FOR),
             tally,
         };
-        let id = BucketId(bucket.id.unwrap_or_default());
-        Self {
+        let id = bucket_id(bucket)?;
+        Ok(Self {
             reader,
             listing: Some(RangeListing::new(seed, id, cursor)),
             lists_values: true,
@@ -124,7 +124,7 @@ impl<'a> Pages<'a> {
             most: 16,
             earlier: Box::new(|_| None),
             known: None,
-        }
+        })
     }
 
     /// Makes the reader slow down while the nodes are busy with other clients.
@@ -313,6 +313,11 @@ impl<'a> ValueReader<'a> {
         self.tally.done(read.outlines.len() as u64);
         Ok(read)
     }
+}
+
+/// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
+pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
+    bucket.id.map(BucketId).ok_or_else(Failure::wrong_answer)
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
