@@ -37,7 +37,11 @@ use options::{BenchCli, BenchCommand, RunOptions};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let outcome = match BenchCli::parse().verb {
+    let verb = BenchCli::parse().verb;
+    if cfg!(debug_assertions) && !matches!(verb, BenchCommand::Compare(_)) {
+        terminal::warn_unoptimised("the load generator");
+    }
+    let outcome = match verb {
         BenchCommand::Run(options) => run(*options),
         BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
         BenchCommand::Connections(options) => block_on(connections::run(&options)),

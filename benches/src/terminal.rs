@@ -11,6 +11,14 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", text.trim_end());
 }
 
+/// Warns that `program` is a debug build, which makes the measurements meaningless.
+pub(crate) fn warn_unoptimised(program: &str) {
+    note(&format!(
+        "warning: {program} is an unoptimised build, so the results do not show Quorate's \
+         performance; run `cargo build --release` and use the programs in target/release"
+    ));
+}
+
 /// Prints an error: as text on stderr, and as JSON on stdout.
 pub(crate) fn complain(body: &ErrorBody) {
     note(&format!("error: {}", body.message));

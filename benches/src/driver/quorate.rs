@@ -52,6 +52,16 @@ impl Quorate {
                 }
                 found => found?,
             };
+            // The user may lack the right to see the status, and the run does not need it.
+            if let Ok(status) = client.admin().status().await
+                && let Some(node) = status.nodes.iter().find(|node| {
+                    node.version
+                        .as_ref()
+                        .is_some_and(|version| version.ends_with("+debug"))
+                })
+            {
+                crate::terminal::warn_unoptimised(&format!("node {}", node.name));
+            }
             Ok((client, bucket.sorted))
         };
         let (client, is_sorted) = connect.await.map_err(tools::body)?;

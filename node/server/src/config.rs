@@ -6,6 +6,7 @@
 //!
 //! Parsing does no IO: `files` reads the file.
 
+pub mod build;
 pub(crate) mod error;
 pub(crate) mod files;
 mod redis;

@@ -686,6 +686,7 @@ impl Host {
                 disk_bytes: disk.used,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,
+                is_debug_build: cfg!(debug_assertions),
                 unreachable: failures.collect(),
                 certificate_expires: expiry.own.min(expiry.ca),
                 issuer: credentials.issuer().unwrap_or_default(),

@@ -69,6 +69,8 @@ pub struct HostStatus {
     /// True if less space is free than `disk_free_min`. Then the node accepts no new values as a
     /// coordinator, and no hints with values. Deletes and replication between owners continue.
     pub disk_low: bool,
+    /// True in an unoptimised build. The version in the node's status then ends with `+debug`.
+    pub is_debug_build: bool,
     /// Names of nodes that this one cannot connect to, and why.
     pub unreachable: Vec<(String, String)>,
     /// When the first of this node's certificates expires, in Unix seconds; zero if unknown.
@@ -96,6 +98,15 @@ pub struct Compaction {
 }
 
 impl HostStatus {
+    /// Returns the release that the node reports in its status.
+    pub(crate) const fn version(&self) -> &'static str {
+        if self.is_debug_build {
+            concat!(env!("CARGO_PKG_VERSION"), "+debug")
+        } else {
+            env!("CARGO_PKG_VERSION")
+        }
+    }
+
     /// Returns the free disk space in bytes, if it is too low to accept new values.
     pub(crate) fn free_bytes_if_low(&self) -> Option<u64> {
         self.disk_low.then_some(self.disk_free)

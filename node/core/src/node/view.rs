@@ -547,7 +547,7 @@ impl<'a> View<'a> {
             certificate_expires: self.shared.cluster.host_status.certificate_expires,
             issuer: self.shared.cluster.host_status.issuer.clone(),
             trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
-            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            version: Some(self.shared.cluster.host_status.version().to_owned()),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self
                 .shared

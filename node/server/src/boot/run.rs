@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     access::{Connections, Port},
-    config::{NodeConfig, error::ServeError, files},
+    config::{NodeConfig, build::UNOPTIMISED_WARNING, error::ServeError, files},
     dev::{cut::Cut, delay},
     disk::{
         readers::{ReadResult, Readers},
@@ -51,7 +51,7 @@ use crate::{
         link::{Link, REDIALS_MAX},
         listener::BACKLOG,
     },
-    observe::{metrics::Metrics, telemetry},
+    observe::{metrics::Metrics, telemetry, traces},
     os::{clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
@@ -102,6 +102,10 @@ impl Stop {
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
     telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
+    traces::check_supported()?;
+    if let Some(warning) = UNOPTIMISED_WARNING {
+        tracing::warn!("{warning}");
+    }
     run(config, &Stop::default(), ProcessUse::Own)
 }
 

@@ -183,6 +183,9 @@ impl Dev {
                 return Err(failure);
             }
         };
+        if let Some(warning) = quorate_server::config::build::UNOPTIMISED_WARNING {
+            note(&format!("warning: {warning}"));
+        }
         let text = self.banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {

@@ -15,7 +15,6 @@ use std::{
     sync::Arc,
 };
 
-use age::DecryptError;
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
 use quorate_wire::ErrorCode;
 
@@ -241,27 +240,11 @@ impl Folder {
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
         match read.map_err(|error| self.trouble(file, &error))? {
-            Some(bytes) if self.suffix == ENCRYPTED => self.decrypt(file, &bytes).map(Some),
+            Some(bytes) if self.suffix == ENCRYPTED => {
+                self.keys.decrypt(&self.path_of(file), &bytes).map(Some)
+            }
             plain => Ok(plain),
         }
-    }
-
-    fn decrypt(&self, stored: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
-        let at = self.path_of(stored);
-        if !self.keys.decrypts() {
-            return Err(Failure::usage(format!(
-                "{at} is encrypted; give a private key with --identity FILE"
-            )));
-        }
-        self.keys.decrypt(bytes).map_err(|error| {
-            if matches!(error, DecryptError::NoMatchingKeys) {
-                Failure::usage(format!(
-                    "{at} is encrypted to other keys than those of --identity"
-                ))
-            } else {
-                Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
-            }
-        })
     }
 
     /// Writes a file atomically and durably. Returns the number of bytes stored.
@@ -386,8 +369,8 @@ fn objects(url: &str) -> Result<Files, Failure> {
 #[cfg(not(feature = "object-store"))]
 fn objects(url: &str) -> Result<Files, Failure> {
     Err(Failure::usage(format!(
-        "{url}: this binary was built without object stores (feature `object-store`); back up to a \
-         directory, and copy that"
+        "{url}: {}",
+        quorate_server::config::build::missing_feature("object stores", "object-store")
     )))
 }
 

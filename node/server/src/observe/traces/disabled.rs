@@ -1,0 +1,27 @@
+//! The tracer of a build without the feature `otlp`.
+
+use axum::http::HeaderMap;
+use quorate_core::{effect::activity::timeline::Timeline, message::TraceParent};
+
+use crate::os::clock::Clock;
+
+/// A tracer that cannot exist. A node that is asked to export traces does not start.
+pub(crate) enum Tracer {}
+
+impl Tracer {
+    pub(crate) fn from_environment(_: &str) -> Option<Self> {
+        None
+    }
+
+    pub(crate) fn export(&self, _: &Timeline, _: Vec<String>, _: Clock) {
+        match *self {}
+    }
+
+    pub(crate) fn close(&self) {
+        match *self {}
+    }
+}
+
+pub(crate) fn parent_in(_: &HeaderMap) -> Option<TraceParent> {
+    None
+}

@@ -1,0 +1,56 @@
+//! Rejects keys and encrypted backups, in a build without the feature `encryption`.
+
+use std::{io, path::PathBuf};
+
+use quorate_server::config::build::missing_feature;
+
+use super::RecipientArgs;
+use crate::cli::failure::Failure;
+
+/// An empty set of keys, which is the only one that this build can load.
+#[derive(Debug, Default)]
+pub(crate) struct BackupKeys;
+
+#[expect(
+    clippy::unused_self,
+    reason = "the methods mirror those of a build with the feature"
+)]
+impl BackupKeys {
+    /// Fails if any key is given, so that a request for encryption never produces a plaintext backup.
+    pub(crate) fn load(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
+        if to.recipient.is_empty() && to.recipients_file.is_empty() && identities.is_empty() {
+            return Ok(Self);
+        }
+        Err(Failure::usage(format!(
+            "nothing was read or written: {}",
+            reason()
+        )))
+    }
+
+    pub(crate) fn encrypts(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn decrypts(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn recipients(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    pub(crate) fn encrypt(&self, _: &[u8]) -> io::Result<Vec<u8>> {
+        Err(io::Error::other(reason()))
+    }
+
+    pub(crate) fn decrypt(&self, at: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
+        Err(Failure::usage(format!(
+            "{at} is encrypted, but {}",
+            reason()
+        )))
+    }
+}
+
+fn reason() -> String {
+    missing_feature("backup encryption", "encryption")
+}
