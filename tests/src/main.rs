@@ -16,8 +16,6 @@ use clap::{Parser, Subcommand};
 use quorate_sim::{
     mutation::{
         StrengthError,
-        judge::Judge,
-        mechanical::{Mechanical, mechanical},
         strength::{Strength, strength, write_copy},
     },
     options::{Extras, Options},
@@ -116,7 +114,7 @@ enum Verb {
     Strength {
         /// Try only the mutants with these names.
         names: Vec<String>,
-        /// Seeds to try for a bug before the unit tests and scenarios.
+        /// Seeds to try for a mutant before the scenarios.
         #[arg(long, default_value_t = 500)]
         seeds: u64,
         /// Threads.
@@ -137,24 +135,6 @@ enum Verb {
         /// Only write the copy with all mutants, to compile it or to try one by hand.
         #[arg(long)]
         write_only: bool,
-    },
-    /// Flip comparisons and drop conditions in a copy of the core, and check that each change is found.
-    Mechanical {
-        /// The seed that chooses the changes.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// How many changes.
-        #[arg(long, default_value_t = 100)]
-        changes: usize,
-        /// Seeds to simulate for a change before it counts as undetected.
-        #[arg(long, default_value_t = 12)]
-        seeds: u64,
-        /// Directory for the copy and its build.
-        #[arg(long)]
-        scratch: Option<PathBuf>,
-        /// The root of the workspace whose sources are copied.
-        #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
-        source: PathBuf,
     },
 }
 
@@ -249,19 +229,6 @@ fn main() -> ExitCode {
             };
             exit_code(outcome)
         }
-        Verb::Mechanical {
-            seed,
-            changes,
-            seeds,
-            scratch,
-            source,
-        } => change_mechanically(&Mechanical {
-            source,
-            scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-mechanical")),
-            seed,
-            changes,
-            seeds,
-        }),
     }
 }
 
@@ -351,24 +318,6 @@ fn exit_code(outcome: Result<bool, StrengthError>) -> ExitCode {
             ExitCode::from(1)
         }
     }
-}
-
-fn change_mechanically(options: &Mechanical) -> ExitCode {
-    let fates = match mechanical(options, say) {
-        Ok(fates) => fates,
-        Err(error) => {
-            say_error(&error.to_string());
-            return ExitCode::from(1);
-        }
-    };
-    let finders = || fates.iter().filter_map(|fate| fate.found_by.as_ref());
-    let [tests, scenarios, seeds] = Judge::count(finders());
-    let survivors = fates.len() - finders().count();
-    say(&format!(
-        "of {} changes, unit tests found {tests}, scenarios {scenarios}, seeds {seeds}; {survivors} survive",
-        fates.len()
-    ));
-    ExitCode::from(u8::from(survivors > 0))
 }
 
 fn search_models(depth: usize) -> ExitCode {

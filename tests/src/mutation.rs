@@ -1,13 +1,10 @@
 //! Mutation testing: inserts mutants in a copy of the sources, and checks that the tests find them.
 //!
-//! [`strength`] inserts the mutants that people have written down in `tests/mutants` (see [`mutant`] for
-//! their form). [`mechanical`] inserts mutants that a program chooses. Both build all their mutants into one
-//! copy ([`scratch`]), switch on one mutant at a time, and run a [`judge`]. The product has no switches
-//! for this.
+//! [`strength`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
+//! sources ([`scratch`]), enables one mutant at a time, and runs a [`judge`]. The switches exist only in that
+//! copy, not in the product.
 
-pub mod change;
 pub mod judge;
-pub mod mechanical;
 pub mod mutant;
 pub mod scratch;
 pub mod strength;

@@ -1,8 +1,8 @@
-//! A judge is one test that may find a mutant: a unit test of the core, a scenario, or a seed.
+//! A judge is one test that may find a mutant: a scenario or a seed.
 
 use std::{
     fmt, io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Output, Stdio},
     time::Duration,
 };
@@ -12,11 +12,9 @@ use super::{StrengthError, mutant::SWITCH, scratch::Scratch};
 /// The memory limit of one test process, in KiB. It is needed because a mutant may allocate without end.
 const MEMORY_KIB_MAX: u64 = 4 << 20;
 
-/// One test that may detect a mutant. The cheaper kinds of test sort first.
+/// One test that may detect a mutant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Judge {
-    /// A unit test of the core, by its path.
-    UnitTest(String),
     /// A scenario, by its path.
     Scenario(String),
     /// A run of the simulator.
@@ -34,39 +32,24 @@ impl Judge {
     pub const fn seed(seed: u64) -> Self {
         Self::Seed { seed, variant: 0 }
     }
-
-    /// Counts the unit tests, the scenarios and the seeds among `judges`.
-    pub fn count<'a>(judges: impl Iterator<Item = &'a Self>) -> [usize; 3] {
-        let mut counts = [0; 3];
-        for judge in judges {
-            match judge {
-                Self::UnitTest(_) => counts[0] += 1,
-                Self::Scenario(_) => counts[1] += 1,
-                Self::Seed { .. } => counts[2] += 1,
-            }
-        }
-        counts
-    }
 }
 
 /// Names a test without its module, so that the name survives a move of the test.
 impl fmt::Display for Judge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, path) = match self {
-            Self::UnitTest(path) => ("unit test", path),
-            Self::Scenario(path) => ("scenario", path),
-            Self::Seed { seed, variant: 0 } => return write!(f, "seed {seed}"),
-            Self::Seed { seed, variant } => return write!(f, "seed {seed}, variant {variant}"),
-        };
-        write!(f, "{kind} `{}`", path.rsplit("::").next().unwrap_or(path))
+        match self {
+            Self::Scenario(path) => {
+                write!(f, "scenario `{}`", path.rsplit("::").next().unwrap_or(path))
+            }
+            Self::Seed { seed, variant: 0 } => write!(f, "seed {seed}"),
+            Self::Seed { seed, variant } => write!(f, "seed {seed}, variant {variant}"),
+        }
     }
 }
 
-/// The executables of the unit tests, the scenarios and the simulator, built from the sources with the
-/// mutants.
+/// The executables of the scenarios and the simulator, built from the sources with the mutants.
 #[derive(Debug)]
 pub(super) struct Programs {
-    pub(super) unit_tests: PathBuf,
     pub(super) scenarios: PathBuf,
     pub(super) simulator: PathBuf,
 }
@@ -74,7 +57,6 @@ pub(super) struct Programs {
 impl Programs {
     pub(super) fn build(scratch: &Scratch) -> Result<Self, StrengthError> {
         Ok(Self {
-            unit_tests: scratch.build("test --no-run -p quorate-core --lib")?,
             scenarios: scratch.build("test --no-run -p quorate-sim --test scenarios")?,
             // `--test scenarios` makes Cargo use the same features as for the scenarios, so that nothing is
             // built twice.
@@ -82,18 +64,18 @@ impl Programs {
         })
     }
 
-    /// Returns all unit tests, and then all scenarios.
+    /// Returns all scenarios.
     pub(super) fn tests(&self) -> io::Result<Vec<Judge>> {
-        let unit_tests = list(&self.unit_tests)?.into_iter().map(Judge::UnitTest);
-        let scenarios = list(&self.scenarios)?.into_iter().map(Judge::Scenario);
-        Ok(unit_tests.chain(scenarios).collect())
+        let listed = Command::new(&self.scenarios).arg("--list").output()?;
+        let listed = String::from_utf8_lossy(&listed.stdout);
+        let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
+        Ok(paths.map(|path| Judge::Scenario(path.to_owned())).collect())
     }
 
     /// Runs one test (`judge`) with the named mutant switched on; an empty name switches none on. `limit` is
     /// CPU time, so a busy machine does not make the test fail.
     pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
         let (program, arguments) = match judge {
-            Judge::UnitTest(path) => (&self.unit_tests, format!("--exact {path}")),
             Judge::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
             Judge::Seed { seed, variant } => (
                 &self.simulator,
@@ -108,17 +90,7 @@ impl Programs {
             .args(arguments.split(' '))
             .env(SWITCH, bug)
             .env("RUST_BACKTRACE", "0")
-            .env("PROPTEST_MAX_SHRINK_ITERS", "0")
-            .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
             .stdin(Stdio::null())
             .output()
     }
-}
-
-/// Returns the paths of the tests in a program.
-fn list(program: &Path) -> io::Result<Vec<String>> {
-    let listed = Command::new(program).arg("--list").output()?;
-    let listed = String::from_utf8_lossy(&listed.stdout);
-    let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
-    Ok(paths.map(str::to_owned).collect())
 }

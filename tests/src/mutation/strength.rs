@@ -1,9 +1,9 @@
-//! For each mutant in `tests/mutants`, searches for a *judge* (a unit test, scenario or simulator seed)
+//! For each mutant in `tests/mutants`, searches for a *judge* (a scenario or a simulator seed)
 //! that fails with it.
 //!
 //! The search begins with the judge that found the mutant last time, which the table of results names. If
 //! that is a seed, its variants come next: a change of the product changes the course of a run, but the
-//! seed's options still suit the mutant. Seeds from 0 on follow, then the unit tests and the scenarios. A
+//! seed's options still suit the mutant. Seeds from 0 on follow, then the scenarios. A
 //! mutant that needs sites gets the seeds with sites instead, and the scenarios of sites before all other
 //! tests. Each result is written to the table at once.
 //!
@@ -48,8 +48,7 @@ pub struct Strength {
     pub only: Vec<String>,
     /// Whether to skip the mutants that the last run has found.
     pub resume: bool,
-    /// How many simulator seeds, counting from 0, are tried on a mutant before the unit tests and
-    /// scenarios.
+    /// How many simulator seeds, counting from 0, are tried on a mutant before the scenarios.
     pub seeds: u64,
     /// After this many seeds and tests, a mutant counts as missed.
     pub tries: usize,
@@ -179,11 +178,12 @@ fn search_with(
     };
     search.search_all(mutants)?;
     let finders = search.finders.into_inner().expect(POISONED);
-    let [tests, scenarios, seeds] = Judge::count(finders.iter());
+    let is_seed = |judge: &&Judge| matches!(judge, Judge::Seed { .. });
+    let seeds = finders.iter().filter(is_seed).count();
+    let scenarios = finders.len() - seeds;
     let missed = mutants.len() - finders.len();
     say(&format!(
-        "of {} mutants, seeds found {seeds}, unit tests {tests}, scenarios {scenarios}; \
-         {missed} were missed",
+        "of {} mutants, seeds found {seeds} and scenarios {scenarios}; {missed} were missed",
         mutants.len()
     ));
     let sound = search.sound.into_inner().expect(POISONED);
@@ -295,7 +295,7 @@ mod tests {
 
     use super::*;
 
-    /// A script that stands in for the unit tests, the scenarios and the simulator. Seed 0 fails even
+    /// A script that stands in for the scenarios and the simulator. Seed 0 fails even
     /// without a mutant.
     const PROGRAM: &str = r#"#!/bin/sh
 case "$QUORATE_MUTANT $*" in
@@ -333,7 +333,6 @@ esac
                 jobs: 2,
             };
             let programs = Programs {
-                unit_tests: program.clone(),
                 scenarios: program.clone(),
                 simulator: program.clone(),
             };
@@ -346,7 +345,7 @@ esac
         };
         assert!(run(false).contains(&"seed 0 fails without a mutant".to_owned()));
         let rows = "| `a` | all | seed 1 | durability |\n\
-            | `b` | all | unit test `check` | an assertion |\n\
+            | `b` | all | scenario `check` | an assertion |\n\
             | `c` | all | – | **missed** |\n";
         assert!(fs::read_to_string(&readme).unwrap().ends_with(rows));
         assert!(run(true).last().unwrap().starts_with("of 1 mutants"));
@@ -383,7 +382,7 @@ esac
     }
 
     fn order(last: &str) -> Vec<String> {
-        let tests = [Judge::UnitTest("a::b".into()), Judge::Scenario("c".into())];
+        let tests = [Judge::Scenario("a::b".into()), Judge::Scenario("c".into())];
         let judges = judges(last, 2, false, &tests);
         judges.iter().map(Judge::to_string).collect()
     }
@@ -397,15 +396,15 @@ esac
 
     #[test]
     fn the_search_begins_with_the_last_finder() {
-        let usual = ["seed 0", "seed 1", "unit test `b`", "scenario `c`"];
+        let usual = ["seed 0", "seed 1", "scenario `b`", "scenario `c`"];
         assert_eq!(order(""), usual);
-        assert_eq!(order("unit test `gone`"), usual);
-        assert_eq!(order("unit test `b`")[..2], ["unit test `b`", "seed 0"]);
+        assert_eq!(order("scenario `gone`"), usual);
+        assert_eq!(order("scenario `b`")[..2], ["scenario `b`", "seed 0"]);
         let order = order("seed 1, variant 2");
         assert_eq!(
             order[..3],
             ["seed 1, variant 2", "seed 1", "seed 1, variant 1"]
         );
-        assert_eq!(order[11..], ["seed 0", "unit test `b`", "scenario `c`"]);
+        assert_eq!(order[11..], ["seed 0", "scenario `b`", "scenario `c`"]);
     }
 }
