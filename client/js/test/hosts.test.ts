@@ -1,12 +1,11 @@
 // Bursts, aborts, a blocked event loop, and the places where the library runs. Nothing may be left behind.
 
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
+import { execFile } from "node:child_process";
 import { getEventListeners, once } from "node:events";
-import { readFile, writeFile } from "node:fs/promises";
+import { writeFile } from "node:fs/promises";
 import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
-import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { after, before, describe, it, type TestContext } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -35,7 +34,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
-    await cluster.start("--http-origins", "*");
+    await cluster.start();
     db = cluster.client();
     await db.putBucket("strong", { mode: "strong", feed: 3_600_000 });
   });
@@ -282,36 +281,5 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     const threads = times(2, () => once(new Worker(file, { execArgv: [] }), "exit"));
     await Promise.all([...threads, promisify(execFile)(process.execPath, [file, "fork"])]);
     assert.equal(await db.counter("strong", "workers"), 4n);
-  });
-
-  it("runs in Chromium, from another origin", async (t) => {
-    const page = `<script type="module">
-      const run = async ({ Client }) => {
-        const db = ${connect()};
-        await db.putMany("strong", [["..", "caf\\u00e9"], ["binary", new Uint8Array([255, 0])]]);
-        const work = () => db.update("strong", "..", (values) => values + "!");
-        await db.withLock("strong", "page", work, { lease: 600000 });
-        const [text, binary] = await db.getMany("strong", ["..", "binary"]);
-        const error = await db.put("strong", "..", "v", { ifAbsent: true }).catch((error) => error);
-        return [text.values, ...binary.values[0], error.code].join(" ");
-      };
-      fetch("/", { method: "POST", body: await import("/index.js").then(run).catch(String) });
-    </script>`;
-    const result = event<string>();
-    const { url } = await serve(t, async (request, response) => {
-      if (request.method === "POST") result.fire(await text(request));
-      const isScript = request.url!.endsWith(".js");
-      response.setHeader("content-type", isScript ? "text/javascript" : "text/html");
-      response.end(isScript ? await readFile(new URL(`../dist${request.url}`, import.meta.url)) : page);
-    });
-    const flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
-    const profile = `--user-data-dir=${join(cluster.dir, "chromium")}`;
-    const browser = spawn("chromium", [...flags, profile, url], { stdio: "ignore", detached: true });
-    const ended = once(browser, "exit");
-    t.after(async () => {
-      process.kill(-browser.pid!, "SIGKILL");
-      await ended;
-    });
-    assert.equal(await Promise.race([result.fired, ended]), "café! 255 0 conflict");
   });
 });

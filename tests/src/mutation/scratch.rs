@@ -65,6 +65,7 @@ impl Scratch {
             .arg(self.target())
             .current_dir(&self.root)
             .env_remove("CARGO_TARGET_DIR")
+            .env("CARGO_PROFILE_DEV_OPT_LEVEL", "1") // unoptimised seeds could exceed the CPU time limit
             .stdin(Stdio::null());
         command
     }

@@ -1,0 +1,51 @@
+# No hosted service has run this workflow yet. It has only been checked with actionlint.
+name: Explore
+
+on:
+  schedule:
+    - cron: "43 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  seeds:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    permissions:
+      contents: write # to record failing seeds
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/explore seeds 2000
+      - name: Commit the failing seeds
+        if: failure()
+        run: |
+          if git diff --quiet tests/failing-seeds.txt; then exit; fi
+          git config user.name 'github-actions[bot]'
+          git config user.email 'github-actions[bot]@users.noreply.github.com'
+          git commit -m 'Record failing seeds' tests/failing-seeds.txt
+          git pull --rebase
+          git push
+
+  properties:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/explore properties
+
+  mutants:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --init # reaps stopped nodes
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22.18.0
+      - run: .ci/run tools # some mutants are in the Python and JavaScript clients
+      - run: .ci/explore mutants
