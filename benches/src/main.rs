@@ -1,8 +1,9 @@
-//! `quorate-bench`: puts load on a cluster, and measures its speed.
+//! `quorate-bench`: a load generator that measures a cluster's throughput and latency.
 //!
-//! The load is a closed loop (each client has one operation in progress) or an open loop at a given
-//! rate. All acknowledged writes are remembered, and `--verify` checks them at the end. The
-//! same generator measures other stores, and `peers` starts them for a comparison.
+//! The load is either a closed loop, in which each client has one operation in progress, or an open
+//! loop with a fixed arrival rate (Schroeder et al., "Open Versus Closed", 2006). The generator records
+//! acknowledged writes, and `--verify` checks them after the run. It can also measure other stores,
+//! which `peers` starts for a comparison.
 
 mod compare;
 mod connections;

@@ -1,4 +1,8 @@
-//! The Rust client of Quorate.
+//! The Rust client for Quorate, a leaderless, Dynamo-style key-value store.
+//!
+//! The client connects over QUIC and sends each request directly to a replica of its key, like the
+//! partition-aware client in section 4.5 of the Dynamo paper (2007). To try this example, start a local
+//! cluster with `quorate dev`.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -57,6 +61,18 @@
 //! carts.update_json("anna", add_milk).send().await?;
 //! # Ok(())
 //! # }
+//! ```
+//!
+//! A context also has a text form, so that a web application can send it to a browser along with the value
+//! and use it when the edited value comes back:
+//!
+//! ```
+//! use quorate_client::Context;
+//!
+//! # let context = Context::from_text("AAEC_w")?;
+//! let form_field = context.to_text();
+//! assert_eq!(Context::from_text(&form_field)?, context);
+//! # Ok::<(), quorate_client::TextError>(())
 //! ```
 //!
 //! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.

@@ -1,7 +1,31 @@
-//! Decides which nodes are up.
+//! Gossip-based failure detection: determines which members of a cluster are up.
 //!
-//! SWIM membership as a pure state machine: its inputs are the time and messages, its outputs are
-//! messages and events. The set of members is given; this crate finds out which of them are alive.
+//! The protocol is SWIM (Das, Gupta and Motivala, 2002), with the local health score from Lifeguard
+//! (Dadgar, Phillips and Currey, 2018). Members probe each other and piggyback state changes on the
+//! probes. An unresponsive member is first suspected, and is declared down unless it refutes the
+//! suspicion in time.
+//!
+//! [`Gossip`] is a state machine without IO. The caller supplies the member list, the time and incoming
+//! messages, and sends the messages that it produces.
+//!
+//! # Example
+//!
+//! ```
+//! use quorate_gossip::{Config, Gossip, Instant, State};
+//! use quorate_ring::{NodeId, NodeUuid};
+//!
+//! let (me, peer) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
+//! let (process, seed) = ((NodeUuid::new(1), 1), 7);
+//! let mut gossip = Gossip::new(Config::lan(), me, process, [peer], seed, Instant::START);
+//! assert_eq!(gossip.state(peer), Some(State::Up));
+//!
+//! // Advance the time, but discard all outgoing messages, so that the peer never responds.
+//! for _ in 0..1_000 {
+//!     gossip.handle_timeout(gossip.poll_timeout());
+//!     while gossip.poll_output().is_some() {}
+//! }
+//! assert_eq!(gossip.state(peer), Some(State::Down));
+//! ```
 
 mod config;
 mod distance;

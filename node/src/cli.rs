@@ -2,6 +2,17 @@
 //!
 //! Exit codes: 0 ok, 1 other failure, 2 usage, 3 not found, 4 outcome unknown, 5 nothing applied, 6
 //! conflict, 7 refused. Answers go to stdout, and so do errors in JSON.
+//!
+//! The modules are layers. Each imports only from the modules that are listed before it.
+//!
+//! | modules | role |
+//! |---|---|
+//! | `failure`, `files`, `examples`, `terminal` | errors, input and output that all commands share |
+//! | `bulk`, `data`, `maintenance`, `cluster`, `nodes` | one group of commands each, with their arguments |
+//! | `grammar`, `help` | the complete command line, and the help that is generated from it |
+//! | `dispatch` | connects to the cluster and runs a parsed command |
+//! | `shell` | the interactive prompt |
+//! | `dev` | runs a local cluster, with a shell attached |
 
 #![expect(
     clippy::disallowed_methods,
@@ -12,7 +23,9 @@
 mod bulk;
 mod cluster;
 mod data;
+mod dev;
 mod dispatch;
+mod examples;
 mod failure;
 mod files;
 mod grammar;

@@ -1,7 +1,44 @@
-//! Decides where a key lives: tokens, partitions, placement and preference lists.
+//! Consistent hashing with virtual nodes: maps each key to the nodes that store it.
 //!
-//! Pure: no clock, no IO, no async, no randomness. Every function depends on its arguments only,
-//! and gives the same result on every node.
+//! A key is hashed to a 64-bit [`Token`], its position on the ring. The ring is divided into a fixed
+//! number of equal [`Partition`]s. Each partition has a *preference list*, an ordered list of distinct
+//! nodes that is spread across zones. With replication factor N, the first N nodes own the partition's
+//! keys, and the other nodes are fallbacks for sloppy quorums. Each site has its own preference lists.
+//!
+//! # Partitions are virtual nodes
+//!
+//! Basic consistent hashing (Karger et al., 1997) gives each node one range of the ring, which balances
+//! load poorly. Dynamo gives each node many small ranges, called *virtual nodes*. Quorate uses the
+//! variant with equal, fixed ranges, as Riak does: strategy 3 in section 6.2 of "Dynamo: Amazon's
+//! Highly Available Key-value Store" (2007). Each partition that a node owns is one of its virtual
+//! nodes, and a node with a higher weight owns more of them.
+//!
+//! Partition boundaries never move. A joining node takes over whole partitions from the most loaded
+//! nodes, and a leaving node's partitions go to the least loaded ones. Unlike Dynamo, Quorate stores
+//! each preference list explicitly instead of deriving it by walking the ring.
+//!
+//! # Example
+//!
+//! ```
+//! use quorate_ring::{Member, Partitions, Placement, Ring, Token};
+//!
+//! let members = (1..=5)
+//!     .map(|n| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "a", 1))
+//!     .collect::<Result<Vec<_>, _>>()?;
+//! let partitions = Partitions::new(256).expect("a power of two");
+//! let (seed, replicas) = (7, 3);
+//! let ring = Ring::founding(members, partitions, seed, replicas)?;
+//!
+//! // Three nodes own the key, and the other two are its fallbacks.
+//! let token = Token::of(seed, "carts", b"anna");
+//! let placement = Placement::new(replicas);
+//! assert_eq!(ring.owners(token, placement).len(), 3);
+//! assert_eq!(ring.fallbacks(partitions.of(token), placement).count(), 2);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
+//! from the same inputs.
 
 mod assign;
 mod codec;

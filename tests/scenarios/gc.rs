@@ -259,7 +259,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
         }
     }
     let record = story.world.record(owners[0], KEY).unwrap();
-    let entries = record.version_set.clock().len();
+    let entries = record.version_set.version_vector().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
     assert!(story.world.collected.contains_key(&false));
     let answer = story.get(owners[1], KEY, 3);

@@ -1,10 +1,10 @@
-//! The simulator: a whole cluster in one thread, driven by one seed.
+//! A deterministic simulator that runs a whole cluster in one thread, following the approach of
+//! `FoundationDB` (Zhou et al., 2021).
 //!
-//! It runs the product's own state machines, never a mock of them, in a discrete-event world. That
-//! world loses, delays, duplicates and reorders messages, kills nodes between any two inputs,
-//! discards writes that were not synced, and sets clocks wrong. Clients outside the cluster work
-//! throughout, and one oracle for each promise checks every answer. A run is a function of its
-//! seed: a failure prints one line, and that line repeats the run.
+//! The production state machines run in a discrete-event simulation that drops, delays, duplicates and
+//! reorders messages, kills nodes between any two inputs, discards unsynced writes, and skews clocks.
+//! Simulated clients send requests throughout, and an *oracle* for each guarantee checks the responses.
+//! A run is fully determined by its seed, and a failure prints the command that reproduces it.
 
 #![allow(
     clippy::missing_panics_doc,

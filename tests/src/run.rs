@@ -399,7 +399,7 @@ impl World {
         // Treat an empty record as no record. A node leaves one in place of a damaged record that no other
         // replica has.
         let record = self.record(node, key);
-        let record = record.filter(|record| !record.version_set.clock().is_empty());
+        let record = record.filter(|record| !record.version_set.version_vector().is_empty());
         record.map_or_else(String::new, |record| {
             let versions: Vec<_> = record
                 .version_set
@@ -412,7 +412,7 @@ impl World {
                     (dot, version.op, value.map(Bytes::len))
                 })
                 .collect();
-            format!("{:?} {versions:?}", record.version_set.clock())
+            format!("{:?} {versions:?}", record.version_set.version_vector())
         })
     }
 
@@ -459,7 +459,7 @@ impl World {
                 .siblings()
                 .filter_map(|(_, version)| self.history.find_number(version.op.id));
             live.insert(key, found.collect());
-            dropped.extend(self.dropped(key, record.version_set.clock()));
+            dropped.extend(self.dropped(key, record.version_set.version_vector()));
         }
         let live_ops = live.values().flatten().chain(&dropped);
         let all: Vec<OpIndex> = live_ops

@@ -128,7 +128,7 @@ pub struct World {
     pub collected_at: u64,
     /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
     /// come back.
-    pub dead_clocks: BTreeMap<u32, quorate_core::model::versions::Clock>,
+    pub dead_vectors: BTreeMap<u32, quorate_core::model::versions::Clock>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub displaced: BTreeSet<usize>,
@@ -137,7 +137,7 @@ pub struct World {
     pub touched: BTreeSet<usize>,
     /// For each key: the merged vector clocks of its garbage-collected states. All replicas had held these
     /// states.
-    pub collected_clocks: BTreeMap<u32, quorate_core::model::versions::Clock>,
+    pub collected_vectors: BTreeMap<u32, quorate_core::model::versions::Clock>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
@@ -261,10 +261,10 @@ impl World {
             deleted: BTreeSet::new(),
             collected: BTreeMap::new(),
             collected_at: 0,
-            dead_clocks: BTreeMap::new(),
+            dead_vectors: BTreeMap::new(),
             displaced: BTreeSet::new(),
             touched: BTreeSet::new(),
-            collected_clocks: BTreeMap::new(),
+            collected_vectors: BTreeMap::new(),
             kept_dots: BTreeMap::new(),
             checked_collections: BTreeSet::new(),
             faulty: true,

@@ -21,16 +21,19 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
         .collect()
 }
 
-/// Returns the imports from a higher layer. `layers` lists the crate's top modules, lowest first.
-pub(crate) fn upwards(source: &Path, layers: &[&str]) -> Vec<String> {
+/// Returns the imports from a higher layer. `layers` lists the children of the module `parent`,
+/// lowest first. An empty `parent` is the root of the crate.
+pub(crate) fn upwards(source: &Path, parent: &[&str], layers: &[&str]) -> Vec<String> {
+    let depth = parent.len();
+    let is_inside = |module: &Module| module.len() > depth && module[..depth] == *parent;
     let height = |module: &Module| {
-        let found = layers.iter().position(|layer| *layer == module[0]);
+        let found = layers.iter().position(|layer| *layer == module[depth]);
         found.unwrap_or_else(|| panic!("{} is in no layer", module.join("/")))
     };
     let mut found = Vec::new();
     for (file, imports) in graph(source) {
-        for import in imports.iter().filter(|_| !file.is_empty()) {
-            if height(&file) < height(import) {
+        for import in imports.iter().filter(|_| is_inside(&file)) {
+            if !is_inside(import) || height(&file) < height(import) {
                 found.push(format!("{} imports {}", file.join("/"), import.join("/")));
             }
         }

@@ -55,15 +55,23 @@ const STRAIGHT: [&str; 10] = [
     "node/src",
 ];
 
-/// The folders of a crate are its layers, lowest first. A layer imports only from those before it.
-const LAYERS: &[(&str, &str)] = &[
+/// A crate, a module in it, and that module's layers, lowest first. A layer imports only from earlier ones.
+const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "node/core/src",
+        &[],
         "model storage message replica effect cluster runtime serve maintain node",
     ),
     (
         "node/server/src",
+        &[],
         "view config os dev memory access observe net disk host quic http redis boot",
+    ),
+    (
+        "node/src",
+        &["cli"],
+        "failure files examples terminal bulk data maintenance cluster nodes grammar help \
+         dispatch shell dev",
     ),
 ];
 
@@ -201,12 +209,12 @@ fn files_do_not_import_in_circles() {
 
 #[test]
 fn no_import_runs_upwards() {
-    for (source, layers) in LAYERS {
+    for (source, parent, layers) in LAYERS {
         let source = root().join(source);
         let mut layers: Vec<_> = layers.split(' ').collect();
-        check(&imports::upwards(&source, &layers));
+        check(&imports::upwards(&source, parent, &layers));
         layers.reverse();
-        assert!(!imports::upwards(&source, &layers).is_empty());
+        assert!(!imports::upwards(&source, parent, &layers).is_empty());
     }
 }
 

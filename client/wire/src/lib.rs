@@ -1,8 +1,34 @@
-//! The wire protocol between clients and nodes.
+//! The wire protocol between clients and nodes: requests, responses and their encoding.
 //!
-//! A stream is a sequence of frames: a fixed binary header ([`frame`]) and a `MessagePack` body
-//! with named fields. The `kind` in the header identifies the type of the body. Kinds are numbers,
-//! not names of Rust types, so a renamed type cannot break the protocol.
+//! Each QUIC stream (RFC 9000) carries a sequence of frames. A frame has a fixed binary header
+//! ([`frame`]) and a `MessagePack` body with named fields. In the header, a numeric `kind` identifies
+//! the type of the body, and an `id` matches a response to its request. Reads and writes follow the
+//! interface in section 4.1 of the Dynamo paper (2007): a get returns an opaque context, which the next
+//! put passes back.
+//!
+//! This crate does no IO. Applications normally use it through `quorate-client`.
+//!
+//! # Example
+//!
+//! ```
+//! use bytes::BytesMut;
+//! use quorate_wire::{FrameReader, GetRequest, Request};
+//!
+//! let request = Request::Get(GetRequest {
+//!     bucket: "carts".into(),
+//!     key: "anna".into(),
+//!     timeout_ms: 5_000,
+//!     ..GetRequest::default()
+//! });
+//! let mut stream = BytesMut::new();
+//! request.append_to(&mut stream, 1)?;
+//!
+//! let mut reader = FrameReader::new();
+//! reader.feed(stream.freeze());
+//! let frame = reader.next_frame()?.expect("the frame is complete");
+//! assert_eq!(Request::decode(frame.kind, &frame.body)?, request);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 pub mod access;
 pub mod activity;

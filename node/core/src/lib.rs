@@ -1,9 +1,58 @@
-//! Every protocol between the nodes of a cluster, as state machines without IO.
+//! Quorate's replication protocols, implemented as state machines without IO.
 //!
-//! A [`node::Node`] is a synchronous state machine. Its inputs are requests, messages, completions
-//! of its store and the time. Its outputs are messages, replies, commands for its store and events.
-//! The server runs it on sockets and a disk; the simulator runs the same code on a simulated
-//! network.
+//! A [`node::Node`] consumes client requests, peer messages, storage completions and the current time.
+//! It produces responses, messages, storage commands and events. The server connects it to real sockets
+//! and disks, and the simulator runs the same code against simulated ones.
+//!
+//! The design follows "Dynamo: Amazon's Highly Available Key-value Store" (2007):
+//!
+//! | mechanism | source | module |
+//! |---|---|---|
+//! | version vectors and siblings | Dynamo 4.4; Preguiça et al., 2010 | [`model::versions`] |
+//! | quorum reads and writes | Dynamo 4.5 | `serve::get`, `serve::put` |
+//! | sloppy quorums, hinted handoff | Dynamo 4.6 | `serve::put::fallback`, `maintain::hints` |
+//! | Merkle tree anti-entropy | Dynamo 4.7 | [`maintain::anti_entropy`] |
+//! | read repair | Dynamo 5 | `serve::get::plain::repair` |
+//! | strong buckets, ring changes | Paxos (Lamport, 1998) | `serve::strong`, `maintain::rebalance` |
+//!
+//! # Example
+//!
+//! Two replicas accept concurrent writes to one key. Merging keeps both values as siblings, until a
+//! write whose context covers both replaces them.
+//!
+//! ```
+//! use quorate_core::model::versions::{
+//!     Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate,
+//! };
+//! use quorate_ring::NodeUuid;
+//!
+//! /// Writes `value` on behalf of a client that has read `state`.
+//! fn put(node: &mut Minter, state: &VersionSet, id: u128, value: &'static str) -> VersionSet {
+//!     let write = VersionWrite {
+//!         op: OpId { principal: 1, id },
+//!         context: state.context(),
+//!         value: Some(value.into()),
+//!         // ...
+//! #       request_hash: 1, content_type: None, written_at_ms: 1, sent_ms: None,
+//! #       expires_at_ms: None, stamp: None, repeated: false, now_ms: 1,
+//!     };
+//!     match coordinate(Some(state), node, write) {
+//!         Coordinated::Minted { version_set, .. } => version_set,
+//!         other => panic!("no version was created: {other:?}"),
+//!     }
+//! }
+//!
+//! let [mut a, mut b] = [1, 2].map(|uuid| Minter::new(NodeUuid::new(uuid), 1, 100));
+//! let mut on_a = put(&mut a, &VersionSet::new(), 1, "milk");
+//! let mut on_b = put(&mut b, &VersionSet::new(), 2, "eggs");
+//! on_a.merge(&on_b)?;
+//! assert_eq!(on_a.siblings().len(), 2);
+//!
+//! let resolved = put(&mut a, &on_a, 3, "milk, eggs");
+//! on_b.merge(&resolved)?;
+//! assert_eq!(on_b.siblings().len(), 1);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 //!
 //! # Invariants
 //!

@@ -1,11 +1,11 @@
-//! Background work, by which the cluster heals itself and changes its shape. No client waits for it.
+//! Background work: hinted handoff, anti-entropy, expiry, garbage collection and rebalancing.
 
-pub(crate) mod due;
+pub mod anti_entropy;
+pub(crate) mod expiry;
 pub(crate) mod gc;
 pub(crate) mod handoff;
 pub(crate) mod hints;
 pub(crate) mod lifecycle;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
-pub mod sync;
 pub(crate) mod transfer;

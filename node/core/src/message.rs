@@ -8,6 +8,7 @@
 //! variant. A field that is added after a release needs `#[serde(default)]`. In a [`batch`], the most
 //! frequent messages go without the names of their fields.
 
+pub mod anti_entropy;
 mod basics;
 pub mod batch;
 pub(crate) mod call;
@@ -21,7 +22,6 @@ pub mod paxos;
 pub mod range;
 pub mod ring;
 pub mod strong;
-pub mod sync;
 #[cfg(test)]
 mod tests;
 pub mod wire;
@@ -37,6 +37,7 @@ pub use quorate_wire::CredentialId;
 
 pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, TraceParent, Verdict};
 use self::{
+    anti_entropy::TreeMessage,
     feed::WatchRequest,
     fetch::{Fetch, Fetched},
     gc::GcMessage,
@@ -46,7 +47,6 @@ use self::{
     range::{PageRefusal, RangePage, ReadRange},
     ring::RingMessage,
     strong::{StrongRequest, StrongVote},
-    sync::TreeMessage,
 };
 pub use crate::storage::BucketId;
 use crate::{

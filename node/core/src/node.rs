@@ -217,7 +217,8 @@ impl Node {
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
         let wished = self.parts.compaction_wished;
-        (self.parts.sync.has_scrubbed(wished) && !self.parts.due.is_expiring()).then_some(wished)
+        (self.parts.anti_entropy.has_scrubbed(wished) && !self.parts.expiry.is_expiring())
+            .then_some(wished)
     }
 
     /// Tells the node, at startup, its own address and the known nodes outside the ring.
@@ -296,7 +297,9 @@ impl Node {
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
     pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
-        self.parts.sync.on_scrub_request(&self.shared.cx(), begin)
+        self.parts
+            .anti_entropy
+            .on_scrub_request(&self.shared.cx(), begin)
     }
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.

@@ -1,15 +1,15 @@
-//! Holds this node's copies of keys, and is the only place that changes them.
+//! The local replica: every read and modification of this node's records goes through this module.
 //!
-//! All jobs on a key run in order, through its [`ActiveKey`]. The first job reads the key from the
-//! store. Merges and mints then change the state in memory, and one write stores all their changes. So
-//! each dot is minted on top of everything merged before it, without a lock and without a wait for the
-//! disk. Reads return only durable state, because a power cut could undo anything newer.
+//! Callers submit *jobs*, which run in order for each key (see [`ActiveKey`]). The first job loads the
+//! record from the store. Jobs then merge or create versions in memory, and their changes share one
+//! store write. Each new version therefore builds on all earlier jobs without locking or waiting for
+//! the disk. Reads see only durable state, because a power failure could undo anything newer.
 //!
-//! An unreadable record is neither present nor absent. The node mints no dots on it, and its answer
-//! does not count towards a quorum. A record merged over it is marked *suspect* until all other
-//! replicas have been asked.
+//! A corrupt record must not be mistaken for an absent key. It does not count towards a quorum, and the
+//! node does not create versions on top of it. When a copy from another node replaces it, the record
+//! stays marked as *suspect* until all other replicas have been consulted.
 //!
-//! Not decided here: who may access a key, how large quorums are, where a key lives.
+//! Access control, quorum sizes and key placement are the responsibility of the callers.
 
 pub(crate) mod absence;
 mod answer;
@@ -485,8 +485,10 @@ impl Replica {
         let mut callers = SmallVec::new();
         let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
-            entry.skips_cache |=
-                matches!(caller, Caller::Item(..) | Caller::Due(_) | Caller::Tree(_));
+            entry.skips_cache |= matches!(
+                caller,
+                Caller::Item(..) | Caller::Expiry(_) | Caller::Tree(_)
+            );
             if location.is_hint()
                 && let Some(limit) = self.hints.refusing_limit(&job)
             {

@@ -1,4 +1,8 @@
-//! The operations behind client requests, and this node's answers to the operations of other nodes.
+//! Request handling: the operations that coordinate client requests, and this node's responses to other
+//! coordinators.
+//!
+//! To follow a request, start at `begin`, which admits it. Writes continue in `put` and reads in `get`.
+//! Strongly consistent buckets use Paxos instead, in `strong`.
 
 pub(crate) mod admin;
 pub(crate) mod begin;

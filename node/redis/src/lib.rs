@@ -1,18 +1,31 @@
-//! Redis commands as operations on the keys of a bucket.
+//! Redis compatibility: translates Redis commands into operations on the keys of a bucket.
 //!
-//! [`resp`] reads commands and writes answers. [`command`] finds a command, and `commands` carries
-//! it out on the value of one key. A [`KeyQueue`](queue::KeyQueue) reads the value from the cluster,
-//! applies every command that waits for the key, and writes the result under the condition that the
-//! key has not changed.
+//! [`resp`] implements versions 2 and 3 of the Redis serialization protocol, and [`command`] holds the
+//! command table. Commands run under optimistic concurrency control (Kung and Robinson, 1981): a
+//! [`KeyQueue`](queue::KeyQueue) reads a key from the cluster, applies all commands that are waiting
+//! for it, and writes the result on condition that the key has not changed. A [`script`] or an attempt
+//! at a blocking pop goes through the same queue.
 //!
-//! In a sorted bucket, each field of a hash and each member of a set is an item with a queue of its own:
-//! [`plan`] splits a command into such steps. In a bucket of documents, `document` shows each as a hash.
+//! In a sorted bucket, each hash field and set member is a separate item with its own queue, and
+//! [`plan`] splits a command into steps on those items. In a document bucket, each document appears as
+//! a hash. [`rdb`] reads Redis and Valkey snapshots for `quorate import`.
 //!
-//! A [`script`] and an attempt of a blocking pop are steps in a key's queue, like any command.
+//! This crate does no IO and reads no clock; `quorate-server` handles the connections.
 //!
-//! [`rdb`] reads snapshots of Redis and Valkey, for `quorate import`.
+//! # Example
 //!
-//! This crate does no IO and reads no clock. The server owns the sockets.
+//! ```
+//! use quorate_redis::{command, resp::Parser};
+//!
+//! let mut parser = Parser::default();
+//! parser.buffer().extend_from_slice(b"*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n");
+//! let words = parser.command()?.expect("the command is complete");
+//!
+//! let incr = command::find(&words).expect("INCR is supported");
+//! assert!(incr.writes());
+//! assert_eq!(incr.queue_key(&words), Some(&"visits".into()));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 pub mod command;
 mod commands;

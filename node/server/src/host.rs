@@ -64,7 +64,7 @@ use crate::{
     disk::{
         readers::{ReadResult, Readers},
         store_thread::Store,
-        turns::may_pause,
+        turns::is_turn_to_reopen,
         watchdog::Watchdog,
     },
     net::{buffers::Buffers, clients::Clients, codec::send_response, link::Link},
@@ -641,7 +641,7 @@ impl Host {
                 .any(|member| config.suspends(member.id)),
         );
         let me = NodeId::of_name(&self.name);
-        store.allow_pause(may_pause(&config.ring, me, self.load_time_ms()));
+        store.set_reopen_allowed(is_turn_to_reopen(&config.ring, me, self.load_time_ms()));
         if let Some(wish) = wish {
             store.compact(wish);
         }

@@ -1,9 +1,9 @@
-//! The server: connects the node to sockets, files, clocks, threads and signals.
+//! The server process: connects a node to sockets, files, clocks, threads and signals.
 //!
-//! The server decides nothing about the protocols. It passes inputs to the
-//! [`Node`](quorate_core::node::Node), a state machine, and carries out its outputs. `threads` threads run
-//! TLS, QUIC, HTTP, Redis and the codecs, and take turns at the node. One more thread writes to the store,
-//! and a pool of readers reads it.
+//! All replication logic is in [`Node`](quorate_core::node::Node), a state machine in the "sans-IO"
+//! style. The server supplies its inputs and executes its outputs. A pool of threads, sized by the
+//! `threads` setting, handles QUIC (RFC 9000), TLS, HTTP, Redis and encoding; only one of them accesses
+//! the node at a time. A dedicated thread writes to the store, and a separate pool reads from it.
 //!
 //! The folders are layers. Each imports only from those that are listed before it.
 //!

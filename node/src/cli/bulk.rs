@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 
-use crate::cli::{failure::Failure, help::examples::examples, terminal::output::Out};
+use crate::cli::{examples::examples, failure::Failure, terminal::output::Out};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {

@@ -15,7 +15,7 @@ use quorate_client::Client;
 use quorate_wire::RingRequest;
 
 use crate::cli::{
-    failure::Failure, help::examples::examples, maintenance::repair, terminal::output::Out,
+    examples::examples, failure::Failure, maintenance::repair, terminal::output::Out,
 };
 
 #[derive(Debug, clap::Subcommand)]

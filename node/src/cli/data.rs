@@ -27,8 +27,8 @@ use self::{
 };
 use crate::cli::{
     bulk::record::still_exists,
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::{
         input::{Encoding, ValueInput},
         output::{Out, OutputFormat, note},

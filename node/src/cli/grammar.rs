@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand, builder::FalseyValueParser};
 use quorate_server::view::text::parse_timeout;
 
 use crate::cli::{
-    bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, help::examples::examples,
+    bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, examples::examples,
     maintenance::MaintenanceCommand, nodes::NodeCommand, terminal::output::OutputFormat,
 };
 

@@ -1,5 +1,4 @@
-//! Help texts, examples, man pages and shell completions.
+//! Help texts, man pages and shell completions.
 
-pub(super) mod examples;
 mod groups;
 pub(super) mod manual;

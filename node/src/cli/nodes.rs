@@ -1,16 +1,18 @@
 //! The commands that set up and run nodes: `init`, `tls`, `serve` and `dev`.
+//!
+//! Only the arguments of `dev` are declared here. It embeds the shell, so `cli::dev` implements it.
 
-mod dev;
+pub(super) mod dev_options;
 mod init;
-mod pki;
+pub(super) mod pki;
 mod rotate;
 mod secret;
 mod serve;
-mod texts;
+pub(super) mod texts;
 mod tls;
 
-use self::dev::options::Dev;
-use crate::cli::help::examples::examples;
+use self::dev_options::Dev;
+use crate::cli::examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeCommand {

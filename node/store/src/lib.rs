@@ -1,16 +1,34 @@
-//! The storage engines behind [`quorate_core::storage::Command`] and its completions.
+//! A node's local storage: the engines that execute [`quorate_core::storage::Command`]s.
 //!
-//! An engine is an ordered map with atomic batches. Every engine guarantees:
+//! An [`Engine`] is an ordered map with atomic batches. [`FjallEngine`] stores data on disk in a
+//! log-structured merge-tree (O'Neil et al., 1996), and [`MemoryEngine`] is the simulator's disk.
+//! [`Worker`] adds group commit, so that concurrent commands share one sync. Both engines pass the same
+//! conformance tests, and guarantee that:
 //!
 //! - a batch is applied completely or not at all;
-//! - a completion marked `durable` follows a completed sync;
-//! - damage is reported, and never read as absence;
-//! - after a failed sync, nothing more is acknowledged.
+//! - a completion is marked `durable` only after a successful sync;
+//! - corrupt data is reported as an error, never as an absent key;
+//! - nothing is acknowledged after a failed sync.
 //!
-//! `quorate-core` defines what a value means, and checks the checksum of every record.
+//! `quorate-core` defines the record format and verifies each record's checksum.
 //!
-//! [`Worker`] turns commands into commits. [`FjallEngine`] stores on disk; [`MemoryEngine`] is the
-//! disk of the simulator. The tests in `conformance` run against both.
+//! # Example
+//!
+//! ```
+//! use quorate_core::storage::{Table, Write};
+//! use quorate_store::{Engine, MemoryEngine, Persist};
+//!
+//! let mut engine = MemoryEngine::new();
+//! let write = Write::Put { table: Table::Meta, key: "greeting".into(), value: "hello".into() };
+//! engine.commit(&[write], Persist::Now)?;
+//!
+//! // The commit survives a restart.
+//! engine.kill();
+//! engine.reopen();
+//! let value = engine.get(Table::Meta, b"greeting").expect("the value is readable");
+//! assert_eq!(value, Some("hello".into()));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod commit_loop;
 #[cfg(test)]

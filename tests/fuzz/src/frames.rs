@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
 use quorate_core::message::{
-    Message, hint::HintMessage, strong::StrongRequest, sync::TreeMessage, wire,
+    Message, anti_entropy::TreeMessage, hint::HintMessage, strong::StrongRequest, wire,
 };
 use quorate_wire::{
     Frame, FrameError, FrameReader, Hello, Request, Response, decode_body,

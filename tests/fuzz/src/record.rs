@@ -48,7 +48,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
             same.without_values(),
             same.compacted(),
         );
-        record.version_set.sync(&same).unwrap();
+        record.version_set.merge(&same).unwrap();
         record.version_set.expire(u64::MAX);
         format::decode(&KEY, &format::encode(&KEY, &record)).unwrap();
     }

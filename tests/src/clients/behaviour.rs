@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_core::{
     effect::api::RequestId,
-    model::versions::{Clock, ContextKey},
+    model::versions::{ContextKey, VersionVector},
 };
 use quorate_wire::{GetReply, Request};
 
@@ -57,9 +57,9 @@ impl World {
         let open = |sealed: &Bytes| {
             let secret = ContextKey::new(CONTEXT_SECRET);
             let opened = secret.open(CLUSTER, key, sealed);
-            opened.map(|context| context.clock)
+            opened.map(|context| context.vector)
         };
-        let mut seen = Clock::new();
+        let mut seen = VersionVector::new();
         for sealed in &get.seen {
             // Decoding cannot fail: readers only send causal contexts that a node gave them.
             seen.join(&open(sealed).expect("a context that a node gave out"));

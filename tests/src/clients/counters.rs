@@ -519,7 +519,7 @@ impl World {
                 .chain(record)
                 .filter_map(|bytes| format::decode(&key, &bytes).ok())
             {
-                for (actor, _) in held.version_set.clock().iter() {
+                for (actor, _) in held.version_set.version_vector().iter() {
                     epochs.entry(actor.uuid).or_default().insert(actor.epoch);
                 }
             }

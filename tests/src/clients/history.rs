@@ -258,10 +258,10 @@ impl History {
     /// `other`. Retries may have given `other` several versions.
     ///
     /// A context lists a limited number of operation ids, and none of deletes or expired values. If `other`
-    /// is not listed, the write replaces only the versions that the context's vector clock covers.
+    /// is not listed, the write replaces only the versions that the context's version vector covers.
     ///
-    /// No clock covers a garbage-collected tombstone any more, so it may return from a slow replica. That is
-    /// harmless, and [`gc`](crate::oracle::gc) checks that no value returns with it.
+    /// No version vector covers a garbage-collected tombstone any more, so it may return from a slow
+    /// replica. That is harmless, and [`gc`](crate::oracle::gc) checks that no value returns with it.
     #[must_use]
     pub fn replaces(&self, seen: &Seen, other: OpIndex) -> bool {
         let op = self.op(other);

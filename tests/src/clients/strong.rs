@@ -711,7 +711,8 @@ impl World {
                         .synced(Table::Objects, &stored.store_key());
                     let record = bytes.and_then(|bytes| format::decode(&stored, &bytes).ok());
                     *owner != node
-                        && record.is_some_and(|record| !record.version_set.clock().is_empty())
+                        && record
+                            .is_some_and(|record| !record.version_set.version_vector().is_empty())
                 };
                 if owners[key % owners.len()] == node && !owners.iter().any(has_version) {
                     self.strong_alone(key, Action::Get);

@@ -328,8 +328,8 @@ impl World {
         (0_u32..).zip(&self.layout.owners).all(|(key, _)| {
             self.hints_of(node, key).next().is_none()
                 && self.record(node, key).is_none_or(|own| {
-                    let clock = own.version_set.clock();
-                    others(key).any(|other| other.version_set.clock().dominates(clock))
+                    let vector = own.version_set.version_vector();
+                    others(key).any(|other| other.version_set.version_vector().dominates(vector))
                 })
         })
     }

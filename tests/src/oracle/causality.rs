@@ -1,5 +1,5 @@
 //! P2: concurrent writes become siblings, and a write with a context replaces exactly what the
-//! context covers. W1: a dot is minted once. W4: a key's clock on a node shrinks only if all owners
+//! context covers. W1: a dot is minted once. W4: a key's version vector on a node shrinks only if all owners
 //! agree.
 //!
 //! The durability oracle checks that nothing else is replaced: a version that disappears without
@@ -8,18 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::model::versions::{Clock, Dot};
+use quorate_core::model::versions::{Dot, VersionVector};
 
 use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN};
 use crate::clients::history::{History, OpIndex, index_of};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
 
-/// The latest vector clock of each node's record of each key.
+/// The latest version vector of each node's record of each key.
 #[derive(Debug, Default)]
 pub struct Causality {
-    clocks: BTreeMap<(usize, u32), Clock>,
-    /// The records, as (node, key), whose vector clock may shrink once, because all replicas agreed to
+    vectors: BTreeMap<(usize, u32), VersionVector>,
+    /// The records, as (node, key), whose version vector may shrink once, because all replicas agreed to
     /// compact it.
     agreed: BTreeSet<(usize, u32)>,
 }
@@ -69,27 +69,35 @@ pub fn listed(history: &History, listing: &Listing) -> CheckResult {
 }
 
 impl Causality {
-    /// Checks that a key's vector clock on a node's synced disk has not shrunk without agreement.
-    pub fn clock(&mut self, node: usize, key: u32, clock: &Clock, at: u64) -> CheckResult {
-        if let Some(before) = self.clocks.get(&(node, key))
-            && !clock.dominates(before)
+    /// Checks that a key's version vector on a node's synced disk has not shrunk without agreement.
+    pub fn version_vector(
+        &mut self,
+        node: usize,
+        key: u32,
+        vector: &VersionVector,
+        at: u64,
+    ) -> CheckResult {
+        if let Some(before) = self.vectors.get(&(node, key))
+            && !vector.dominates(before)
             && !self.agreed.remove(&(node, key))
         {
-            let detail = format!("the clock of key {key} shrank from {before:?} to {clock:?}");
+            let detail =
+                format!("the version vector of key {key} shrank from {before:?} to {vector:?}");
             return Err(Broken::new(PROMISE, at, detail));
         }
-        self.clocks.insert((node, key), clock.clone());
+        self.vectors.insert((node, key), vector.clone());
         Ok(())
     }
 
-    /// Allows a record's clock to shrink once, because all owners have agreed to remove entries from it.
+    /// Allows a record's version vector to shrink once, because all owners have agreed to remove entries
+    /// from it.
     pub fn may_shrink(&mut self, node: usize, key: u32) {
         self.agreed.insert((node, key));
     }
 
-    /// Forgets the last known vector clock of a damaged record, because the node may rebuild the record from
-    /// nothing.
+    /// Forgets the last known version vector of a damaged record, because the node may rebuild the record
+    /// from nothing.
     pub fn forget(&mut self, node: usize, key: u32) {
-        self.clocks.remove(&(node, key));
+        self.vectors.remove(&(node, key));
     }
 }

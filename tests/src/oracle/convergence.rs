@@ -1,7 +1,7 @@
 //! P5, W10: when faults end, the replicas of every key become identical within a bounded time.
 //!
 //! Nobody needs to read the keys: the comparison of Merkle trees repairs stale replicas. Versions
-//! and clocks must be equal. The operation ids that a record remembers may differ.
+//! and version vectors must be equal. The operation ids that a record remembers may differ.
 
 use super::{Broken, CheckResult};
 

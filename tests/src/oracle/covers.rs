@@ -1,11 +1,11 @@
 //! P3 for one reader: an answer shows nothing older than the causal contexts that the reader sent, for every
 //! r and whichever nodes are down. A node that cannot give such an answer returns an error.
 //!
-//! The oracle checks that the answer's vector clock covers the clocks of these contexts. There is one
-//! exception if every replica has answered: garbage collection may have removed the key, or compacted its
-//! clock to the newest entries of each node.
+//! The oracle checks that the answer's version vector covers the version vectors of these contexts. There
+//! is one exception if every replica has answered: garbage collection may have removed the key, or
+//! compacted its version vector to the newest entries of each node.
 
-use quorate_core::model::versions::{Actor, Clock};
+use quorate_core::model::versions::{Actor, VersionVector};
 
 use super::{Broken, CheckResult};
 
@@ -16,10 +16,10 @@ const PROMISE: &str = "sessions (P3)";
 pub struct SessionAnswer<'a> {
     /// The index of the key that was read.
     pub key: u32,
-    /// The merged clock of all contexts that the reader sent.
-    pub seen: &'a Clock,
-    /// The clock of the answer's context; `None` if the answer has no context.
-    pub shown: Option<&'a Clock>,
+    /// The merged version vector of all contexts that the reader sent.
+    pub seen: &'a VersionVector,
+    /// The version vector of the answer's context; `None` if the answer has no context.
+    pub shown: Option<&'a VersionVector>,
     /// The number of replicas that answered the read.
     pub answered: u8,
     /// The number of replicas of the key.

@@ -1,5 +1,5 @@
-//! Documents merge field by field. The oracle knows no dots or clocks: only what clients have sent and read,
-//! and when nodes have applied a write.
+//! Documents merge field by field. The oracle knows no dots or version vectors: only what clients have
+//! sent and read, and when nodes have applied a write.
 //!
 //! Each value is the number of its write. An answer *reflects* a write if its quorum promises that, or if it
 //! has any value of the write. So the fields of one write must become visible together.

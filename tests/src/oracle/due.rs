@@ -1,4 +1,4 @@
-//! Due work. At any time, a disk has the row of each expiring value, tombstone and long clock.
+//! Due work. At any time, a disk has the row of each expiring value, tombstone and long version vector.
 //!
 //! The scrub cannot hide a wrong cursor, since it acts only on rows that are missing. It adds those of values
 //! and tombstones only when they are overdue, long after this oracle has looked.

@@ -143,7 +143,7 @@ impl World {
                 let state = stored
                     .entry(Name::new(key.0, key.1))
                     .or_insert_with(|| record.version_set.clone());
-                state.sync(&record.version_set).ok()?;
+                state.merge(&record.version_set).ok()?;
             }
         }
         let mut names = stored

@@ -13,10 +13,10 @@ use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{
         Class, Message, ReplicaState, RpcId, Verdict,
+        anti_entropy::TreeMessage,
         fetch::Fetched,
         gc::{GcMessage, GcReadiness},
         ring::{Progress, RingMessage},
-        sync::TreeMessage,
     },
     model::gc_epoch::GcEpoch,
     node::Node,
@@ -387,14 +387,14 @@ impl World {
         let Ok((sent, _)) = format::decode_with_base(key, record) else {
             return Ok(());
         };
-        let clock = sent.version_set.clock();
+        let vector = sent.version_set.version_vector();
         let is_current = match self.record(node, number) {
-            Some(held) => clock.dominates(held.version_set.clock()),
+            Some(held) => vector.dominates(held.version_set.version_vector()),
             // The sender's disk has no record. That is fine if the record is not written yet, but not if it
             // was garbage-collected.
             None => {
-                let collected = self.collected_clocks.get(&number);
-                collected.is_none_or(|collected| !collected.dominates(clock))
+                let collected = self.collected_vectors.get(&number);
+                collected.is_none_or(|collected| !collected.dominates(vector))
             }
         };
         if is_current || self.excuses_copy(age::PROMISE, node, number) {
@@ -455,16 +455,16 @@ impl World {
         let Ok(gone) = format::decode(&self.layout.record_keys[key], value) else {
             return Ok(());
         };
-        let clock = gone.version_set.clock();
-        let collected = self.collected_clocks.get(&number);
-        if collected.is_some_and(|collected| collected.dominates(clock)) {
+        let vector = gone.version_set.version_vector();
+        let collected = self.collected_vectors.get(&number);
+        if collected.is_some_and(|collected| collected.dominates(vector)) {
             return Ok(());
         }
         let has = |other: usize| {
             (other != node
                 && self
                     .record(other, number)
-                    .is_some_and(|record| record.version_set.clock().dominates(clock)))
+                    .is_some_and(|record| record.version_set.version_vector().dominates(vector)))
                 || self.excuses_copy(handover::PROMISE, other, number)
         };
         let known = machine.view().config();
@@ -564,8 +564,8 @@ impl World {
         let op = self.history.op(index);
         let record = self.record(node, op.key);
         let covers = record.is_some_and(|record| {
-            let clock = record.version_set.clock();
-            op.dots.iter().any(|&dot| clock.covers(dot))
+            let vector = record.version_set.version_vector();
+            op.dots.iter().any(|&dot| vector.covers(dot))
         });
         covers || self.is_kept(node, index) || self.was_collected(index)
     }

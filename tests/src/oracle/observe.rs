@@ -597,10 +597,10 @@ impl World {
         let Some((_, record)) = last else {
             return false;
         };
-        let clock = record.version_set.clock();
+        let vector = record.version_set.version_vector();
         let mut dots = self.history.op(index).dots.iter();
-        let covered = dots.any(|&dot| clock.covers(dot)) || self.was_collected(index);
-        // If a node deleted a key and received it again, the record's vector clock may legitimately be
+        let covered = dots.any(|&dot| vector.covers(dot)) || self.was_collected(index);
+        // If a node deleted a key and received it again, the record's version vector may legitimately be
         // smaller than before.
         for deleted in self.processes[node].disk.take_deleted() {
             let number = self
@@ -612,7 +612,7 @@ impl World {
                 self.causality.forget(node, number);
             }
         }
-        let ruling = self.causality.clock(node, key, clock, self.now);
+        let ruling = self.causality.version_vector(node, key, vector, self.now);
         self.rule(ruling);
         covered
     }
@@ -621,7 +621,7 @@ impl World {
     /// that replaced it.
     pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let seen = self.collected_clocks.get(&op.key);
+        let seen = self.collected_vectors.get(&op.key);
         let covered = seen.is_some_and(|seen| op.dots.iter().any(|&dot| seen.covers(dot)));
         covered || self.history.collected_ops.contains(&index)
     }
@@ -644,7 +644,7 @@ impl World {
 
     /// Returns the writes that an answer's causal context covers: the returned siblings, plus deletes and
     /// expired values, which answers never return. The context lists the ids of some of these hidden writes;
-    /// the rest are derived from its vector clock.
+    /// the rest are derived from its version vector.
     fn seen(&self, listing: &Listing, context: Option<&Bytes>) -> Option<Seen> {
         let context = context?;
         let mut ops = listing.ops.clone();
@@ -663,7 +663,7 @@ impl World {
             }
             if named >= SEEN_MAX {
                 for (&dot, &index) in &self.history.dots[index_of(listing.key)] {
-                    if opened.clock.covers(dot)
+                    if opened.vector.covers(dot)
                         && self.history.op(index).may_hide()
                         && !ops.contains(&index)
                     {
@@ -671,7 +671,7 @@ impl World {
                     }
                 }
             }
-            for index in self.dropped(listing.key, &opened.clock) {
+            for index in self.dropped(listing.key, &opened.vector) {
                 if !ops.contains(&index) {
                     ops.push(index);
                 }

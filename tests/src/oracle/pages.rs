@@ -8,8 +8,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use quorate_core::message::{
     Message,
+    anti_entropy::{BatchLimits, TreeMessage},
     range::RangeKind,
-    sync::{BatchLimits, TreeMessage},
 };
 use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
 

@@ -16,11 +16,11 @@ use quorate_core::{
     cluster::buckets::Catalogue,
     message::{
         BucketId, Message, RpcId,
+        anti_entropy::TreeMessage,
         gc::{GcMessage, GcReadiness},
         hint::HintMessage,
         range::RangePage,
         ring::RingMessage,
-        sync::TreeMessage,
     },
     model::gc_epoch::GcEpoch,
     node::Node,

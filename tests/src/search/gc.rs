@@ -97,8 +97,8 @@ pub enum GcStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcNode {
     store: Id,
-    /// How many times the node has started a new dot epoch, that is, a new actor id in the key's vector
-    /// clock.
+    /// How many times the node has started a new dot epoch, that is, a new actor id in the key's version
+    /// vector.
     epochs: u8,
     fenced: bool,
 }

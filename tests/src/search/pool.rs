@@ -39,8 +39,8 @@ pub(super) struct Pooled {
     pub(super) twice: bool,
 }
 
-/// The result of a step: the key's new versions and clock, the writes that they include, and whether the node
-/// started a new dot epoch (actor id).
+/// The result of a step: the key's new versions and version vector, the writes that they include, and
+/// whether the node started a new dot epoch (actor id).
 pub(super) type Made = (VersionSet, WriteSet, bool);
 
 /// A map whose keys are hashes already.
@@ -96,7 +96,7 @@ impl Pool {
         }
         let merged = self.make([one, other], [MERGED; 8], |pool| {
             let mut union = pool.version_set(one)?.clone();
-            union.sync(pool.version_set(other)?).ok()?;
+            union.merge(pool.version_set(other)?).ok()?;
             Some((union, pool.events(one) | pool.events(other), false))
         });
         merged.map(|(id, _)| id)

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Clock, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionSet, VersionWrite,
-    coordinate, coordinate_under, receive, receive_under, rules,
+    Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionSet, VersionVector,
+    VersionWrite, coordinate, coordinate_under, receive, receive_under, rules,
 };
 use quorate_ring::NodeUuid;
 
@@ -270,8 +270,8 @@ impl ModelState {
             let outcome = if setting.rules_off.is_empty() {
                 coordinate(local, &mut minter(at, node), request)
             } else {
-                let clock = local.map(VersionSet::clock);
-                let rule = demanded(setting, at, node, clock, &request.context.clock);
+                let vector = local.map(VersionSet::version_vector);
+                let rule = demanded(setting, at, node, vector, &request.context.vector);
                 coordinate_under(rule, local, &mut minter(at, node), request)
             };
             let Coordinated::Minted {
@@ -330,9 +330,9 @@ impl ModelState {
         if !self.receive(setting, pool, to, hint) {
             return;
         }
-        let clock = |id| pool.version_set(id).map(VersionSet::clock);
-        let covered = clock(self.nodes[to].durable)
-            .zip(clock(hint))
+        let vector = |id| pool.version_set(id).map(VersionSet::version_vector);
+        let covered = vector(self.nodes[to].durable)
+            .zip(vector(hint))
             .is_some_and(|(owner, hint)| owner.dominates(hint));
         if covered {
             let fallback = &mut self.nodes[FALLBACK];
@@ -426,14 +426,14 @@ fn demanded(
     setting: &Setting<'_>,
     at: usize,
     node: ModelNode,
-    local: Option<&Clock>,
-    context: &Clock,
+    local: Option<&VersionVector>,
+    context: &VersionVector,
 ) -> Option<Rule> {
     let on = |rule| !setting.rules_off.contains(&rule);
-    let Some(clock) = local else {
+    let Some(vector) = local else {
         return (on(Rule::Absent) && rules::absent(local)).then_some(Rule::Absent);
     };
-    let ours = clock.highest(uuid(at));
+    let ours = vector.highest(uuid(at));
     if on(Rule::Restart) && rules::restart(ours, node.boot.into()) {
         Some(Rule::Restart)
     } else if on(Rule::LostWrites) && rules::amnesia(ours, context.highest(uuid(at))) {

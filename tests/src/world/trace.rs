@@ -216,7 +216,7 @@ pub fn weight(message: &Message) -> usize {
             Message::Receipt { reply, .. } => reply
                 .verdicts
                 .iter()
-                .map(|(_, clock)| 26 * clock.len())
+                .map(|(_, vector)| 26 * vector.len())
                 .sum(),
             Message::Maintenance { body, .. } => body.weight(),
             _ => HEAD_BYTES,

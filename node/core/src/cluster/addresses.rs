@@ -153,7 +153,7 @@ impl AddressBook {
 
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
-    pub(crate) fn expire_removals(&mut self, now: Instant, after: Duration) {
+    pub(crate) fn forget_removed_nodes(&mut self, now: Instant, after: Duration) {
         self.gone.retain(|_, gone| gone.since.elapsed(now) < after);
     }
 
@@ -225,7 +225,7 @@ mod tests {
         assert!(!addresses.is_forgotten(NODE, 3));
         let day = Duration::from_hours(24);
         addresses.record_removal(gone(5));
-        addresses.expire_removals(Instant::START + day, day);
+        addresses.forget_removed_nodes(Instant::START + day, day);
         assert_eq!(addresses.removed_nodes().count(), 0);
     }
 

@@ -257,7 +257,7 @@ impl Cluster {
     pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
         let after = self.limits.forget_after;
-        self.addresses.expire_removals(now, after);
+        self.addresses.forget_removed_nodes(now, after);
         let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
         let mut lost = Vec::new();
         for node in all {

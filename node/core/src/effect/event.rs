@@ -135,9 +135,9 @@ pub enum Event {
         key: RecordKey,
         /// The key's new GC epoch: replicas refuse records read under earlier ones.
         gc_epoch: GcEpoch,
-        /// True if the record is deleted, false if only its clock is compacted.
+        /// True if the record is deleted, false if only its version vector is compacted.
         gone: bool,
-        /// The record's versions and clock before the collection.
+        /// The record's versions and version vector before the collection.
         state: Box<VersionSet>,
     },
     /// This node cannot refill a damaged block of its store yet, because another replica is down.

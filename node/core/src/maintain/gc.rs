@@ -1,9 +1,9 @@
-//! Tombstone garbage collection: decides when a tombstone, or an old clock entry, can be deleted.
+//! Tombstone garbage collection: decides when a tombstone, or an old version vector entry, can be deleted.
 //!
 //! A tombstone can be deleted once every replica has it and no older state of the key is left
 //! anywhere: not in a store, a hint, a delayed message or an operation in progress. Neither clocks
 //! nor ages prove this. So the nodes agree on it, in three rounds. The first owner of a key starts
-//! them when the key has nothing but tombstones, and is [due](super::due):
+//! them when the key has nothing but tombstones, and is [due](super::expiry):
 //!
 //! 1. **Vote**: asks all members. An owner agrees if its durable state is identical, consists of
 //!    tombstones only, and is not suspect. Every member also reports whether the ring is stable and
@@ -26,7 +26,7 @@
 //! after the fence is harmless:
 //!
 //! - The fence begins only when all owners have agreed. From its vote until the commit, the state
-//!   of an owner covers the tombstone's clock `C`, and the tombstone is the only live version under
+//!   of an owner covers the tombstone's version vector `C`, and the tombstone is the only live version under
 //!   `C`.
 //! - After the commit, the record is absent, or consists of states that were read after the fence,
 //!   for which the same holds.
@@ -44,11 +44,11 @@
 //!   since it deletes only that exact state.
 //! - *A write comes in between.* It changes the state of its coordinator, which then does not
 //!   delete. If the write reaches the other owners after their commit, it arrives as a complete
-//!   state, whose clock covers `C`. If it was created before the fence, it is refused once, and
+//!   state, whose version vector covers `C`. If it was created before the fence, it is refused once, and
 //!   sent again.
 //! - *The key is created again.* A node that has no record creates versions under a new epoch (rule
 //!   1), so no dot that `C` covers is used again. An old context covers old dots only, and none of
-//!   them is live: it is harmless, and so is a clock that merges it.
+//!   them is live: it is harmless, and so is a version vector that merges it.
 //! - *A late retry* of an old operation could be applied again, since its operation id was deleted
 //!   with the record. Therefore no key is collected before its `tombstone_age` is over, which is
 //!   longer than ids are kept anyway. This is the only rule that depends on time. Its failure can
@@ -70,11 +70,11 @@
 //!   GC epochs to the first one of that ring. That refuses messages which were sent to its
 //!   earlier incarnation.
 //!
-//! # Clocks
+//! # Version vectors
 //!
 //! A node begins a new actor epoch for a key whenever its own history of the key may be incomplete, so a
-//! long-lived key collects epochs. An epoch is closed when the clock has a newer one of the same
-//! node. The clock entry of a closed epoch without live versions has one use: it removes older
+//! long-lived key collects epochs. An epoch is closed when the version vector has a newer one of the same
+//! node. The version vector entry of a closed epoch without live versions has one use: it removes older
 //! states in which such a version is still live. By the argument above, no such states exist if all
 //! owners hold an identical state. So the same three rounds agree on dropping these entries, and a
 //! commit then replaces the record.
@@ -102,7 +102,7 @@ mod voter;
 pub(crate) use self::{
     queue::WAITING_MAX,
     round::TombstoneGc,
-    rules::{cutoff_ms, has_long_clock, owner_directories, proposal},
+    rules::{cutoff_ms, has_long_vector, owner_directories, proposal},
 };
 
 #[cfg(test)]

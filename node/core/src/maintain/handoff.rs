@@ -1,13 +1,14 @@
-//! Handoff: moves a page of records from a node that does not own them to their owners.
+//! Transfers a page (a batch) of records to their owners, and then deletes the local copies.
 //!
-//! The records are hints, or were left behind by a ring change. The holder sends each recipient its records
-//! in one message. It deletes a copy once every recipient's receipt proves the record durable there. If the
-//! copy or the ring changes before that, or a recipient refuses, that copy stays for a later handoff. The
-//! deletions of a page share a write of the store.
+//! Both hinted handoff (`hints`) and the cleanup after a ring change (`rebalance::cleanup`) use this
+//! protocol. They choose which records to transfer, and when.
 //!
-//! `receive` is the owner's side, and `window` limits the size and the number of pages.
+//! The sender sends one message to each recipient, which responds with a *receipt* (`receive`). A local
+//! copy is deleted only when the receipts show that every recipient has stored the record durably. If a
+//! recipient rejects the record, or the local copy or the ring changes in the meantime, the copy is
+//! kept for a later attempt. The deletions for a page share one store write.
 //!
-//! Not decided here: which records are handed off, and when (`hints`, `rebalance::cleanup`).
+//! `window` limits the size and number of pages in flight.
 
 pub(crate) mod receive;
 #[cfg(test)]
@@ -30,7 +31,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::{Clock, VersionSet},
+        versions::{VersionSet, VersionVector},
     },
     replica::{Caller, Done, Held, Job, Location, OpHandle, Refusal, hash::Hasher},
     runtime::{
@@ -273,9 +274,11 @@ impl HandoffOp {
             .filter(|copy| copy.recipients.contains(&from))
         {
             // A receipt that is too short confirms nothing beyond its end.
-            let (verdict, clock) = verdicts.next().unwrap_or((Verdict::Stored, Clock::new()));
+            let (verdict, vector) = verdicts
+                .next()
+                .unwrap_or((Verdict::Stored, VersionVector::new()));
             if copy.fate.is_none() {
-                copy.fate = copy.fate_after_refusal(cx, from, verdict, &clock);
+                copy.fate = copy.fate_after_refusal(cx, from, verdict, &vector);
             }
         }
     }
@@ -397,10 +400,10 @@ impl HeldCopy {
         cx: &Cx<'_>,
         from: NodeId,
         verdict: Verdict,
-        clock: &Clock,
+        vector: &VersionVector,
     ) -> Option<Fate> {
         Some(Fate::Keep(match verdict {
-            Verdict::Durable if self.versions.is_confirmed_by(clock) => return None,
+            Verdict::Durable if self.versions.is_confirmed_by(vector) => return None,
             Verdict::Durable | Verdict::Stored => {
                 HandoffOutcome::Failed(from, "its disk lacks versions that were sent".to_owned())
             }

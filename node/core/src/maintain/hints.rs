@@ -1,13 +1,15 @@
-//! Hinted handoff: decides when which hint is delivered.
+//! Hinted handoff: delivers writes to the replicas that missed them (Dynamo, section 4.6).
 //!
-//! When the node starts, it fills an index of its hints from the store. It delivers every hint in the
-//! index, with or without client traffic, to all replicas that are up. Hints travel in pages, which the
-//! governor paces; the replicas take turns. Delivery to a replica backs off when the
-//! replica is silent or refuses. If the intended replica no longer owns the key, the current owners
-//! receive the hint. `handoff` delivers one page.
+//! While a replica is unavailable, a fallback node stores its writes as *hints* (see
+//! `serve::put::fallback`). This module runs on the fallback. It loads the hint index at startup and
+//! schedules delivery to each replica that is up, independently of client traffic.
 //!
-//! Not decided here: when a hint is stored (`serve::put::fallback`), and in which format
-//! (`storage::format`).
+//! Hints are sent in batches called pages, rotating between destinations at a pace set by the governor,
+//! which throttles background work. `handoff` transfers each page and deletes the delivered hints. If a
+//! replica is unresponsive or rejects a page, delivery to that replica backs off.
+//!
+//! If the ring has changed and the intended replica no longer owns the key, the hint goes to the
+//! current owners instead.
 
 pub(crate) mod inquiry;
 pub(crate) mod receive;
@@ -182,7 +184,7 @@ impl Hints {
                 .or_insert_with(|| Destination::new(now));
             destination.update_rate(now);
             let pages = self.pages.values().filter(|other| **other == owner).count();
-            if !destination.takes_page(now, pages) {
+            if !destination.can_start_page(now, pages) {
                 continue;
             }
             let keys = destination.choose_next_hints(cx, owner, skips_max);
@@ -317,7 +319,7 @@ impl Hints {
 
 impl Destination {
     /// True if another page may start, while `pages` are on their way.
-    fn takes_page(&self, now: Instant, pages: usize) -> bool {
+    fn can_start_page(&self, now: Instant, pages: usize) -> bool {
         // A new round through the hints would choose those again that are on their way.
         let has_room = pages == 0 || (self.after.is_some() && pages < self.window.pages_max());
         has_room && self.idle_until <= now && self.backoff.is_due(now)

@@ -10,6 +10,7 @@ use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus, SlowRequest, Top
 
 use crate::message::{
     Class, Message, RpcId,
+    anti_entropy::{AskRoots, Roots, TreeMessage},
     feed::WatchRequest,
     fetch::{Fetch, Fetched},
     gc::GcMessage,
@@ -21,7 +22,6 @@ use crate::message::{
     range::{PageRefusal, RangePage, ReadRange},
     ring::{Confirm, RingMessage},
     strong::{StrongRequest, StrongVote},
-    sync::{AskRoots, Roots, TreeMessage},
 };
 use crate::model::transfer_share::TransferShare;
 

@@ -24,7 +24,7 @@ pub enum Goal {
 pub struct Candidate {
     /// The key.
     pub record_key: RecordKey,
-    /// Digest of the record's versions and clock; for a fold, of the part that is folded.
+    /// Digest of the record's versions and version vector; for a fold, of the part that is folded.
     pub digest: u128,
     /// What happens to the record.
     pub goal: Goal,

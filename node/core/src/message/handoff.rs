@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::basics::Verdict;
 use crate::{
-    model::{gc_epoch::GcEpoch, versions::Clock},
+    model::{gc_epoch::GcEpoch, versions::VersionVector},
     storage::RecordKey,
 };
 
@@ -35,8 +35,9 @@ pub struct HandoffRecord {
 /// The reply to a [`Handoff`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// For each record, whether it is merged and synced, and the clock of the owner's durable record.
-    pub verdicts: Vec<(Verdict, Clock)>,
+    /// For each record, whether it is merged and synced, and the version vector of the owner's durable
+    /// record.
+    pub verdicts: Vec<(Verdict, VersionVector)>,
     /// The share of its time that the owner grants to handoffs, in thousandths.
     pub share: u32,
 }

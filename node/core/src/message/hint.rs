@@ -1,7 +1,7 @@
-//! Messages that store and find hints.
+//! Messages for storing and looking up hints.
 //!
-//! A fallback stores a hint on request, and answers as for any other write to a replica. Hints reach
-//! their owners by a [`Handoff`](super::handoff::Handoff).
+//! A fallback acknowledges a hint in the same way that a replica acknowledges a write. Delivery to the
+//! key's owners uses a separate message, [`Handoff`](super::handoff::Handoff).
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, RingEpoch};

@@ -190,7 +190,8 @@ pub struct Row {
     /// The record, in the format of `storage::format`. Empty if it is unreadable.
     #[serde(rename = "r", skip_serializing_if = "Bytes::is_empty")]
     pub record: Bytes,
-    /// A hash of the versions and the clock. Absent if the copy proves nothing, such as a damaged one.
+    /// A hash of the versions and the version vector. Absent if the copy proves nothing, such as a
+    /// damaged one.
     #[serde(rename = "d", skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
     /// Of an item: true if it has no value.

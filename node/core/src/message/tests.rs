@@ -18,9 +18,9 @@ use crate::{
     message::{
         BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, TraceParent,
         Verdict,
+        anti_entropy::{Branch, TreeMessage},
         fetch::Fetched,
         range::{RangePage, Row},
-        sync::{Branch, TreeMessage},
         wire::{decode, decode_frame, encode},
     },
     model::gc_epoch::GcEpoch,

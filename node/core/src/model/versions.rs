@@ -1,8 +1,8 @@
 //! Decides which writes a replica knows, which of them are live, and who may create a new version.
 //!
-//! The state of a key is one [`VersionSet`]: the live versions by [`Dot`], and one [`Clock`] over
-//! everything seen. A merge of two version sets ([`VersionSet::sync`]) drops a version only if the
-//! other side has seen it and no longer holds it. Everything rests on one rule: *if a clock covers
+//! The state of a key is one [`VersionSet`]: the live versions by [`Dot`], and one [`VersionVector`] over
+//! everything seen. A merge of two version sets ([`VersionSet::merge`]) drops a version only if the
+//! other side has seen it and no longer holds it. Everything rests on one rule: *if a version vector covers
 //! (a, n), then the same state has seen every (a, m) with m < n*, either live or superseded.
 //! [`rules`] decides when a node must stop using an actor, because it can no longer prove that
 //! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
@@ -21,7 +21,6 @@
 //! except in buckets where the last write wins ([`Stamp`]).
 
 mod admission;
-mod clock;
 pub(crate) mod codec;
 mod context;
 mod digest;
@@ -33,6 +32,7 @@ mod stamp;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_set;
+mod version_vector;
 mod writers;
 
 pub(crate) use admission::{Admission, Precondition, Refusal};
@@ -40,7 +40,6 @@ pub(crate) use digest::digest;
 pub use digest::listed_digest;
 pub(crate) use version_set::RecentOps;
 
-pub use clock::Clock;
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use mint::{
@@ -54,4 +53,5 @@ pub use version_set::{
     Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
     RecentOp, Sibling, VersionSet,
 };
+pub use version_vector::VersionVector;
 pub use writers::{WRITER_KEPT_MS, WRITERS_MAX};

@@ -160,8 +160,14 @@ impl Parts {
             }
             Some(Purpose::Trees) => {
                 let recovering = self.operations.recoveries().len();
-                self.sync
-                    .on_page_scanned(cx, &mut self.due, recovering, ticket, &page, more);
+                self.anti_entropy.on_page_scanned(
+                    cx,
+                    &mut self.expiry,
+                    recovering,
+                    ticket,
+                    &page,
+                    more,
+                );
             }
             Some(Purpose::Page) => {
                 let sources = PageSources {

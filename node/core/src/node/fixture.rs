@@ -42,7 +42,7 @@ use crate::{
     model::{
         limits::Limits,
         versions::{
-            Clock, ContextKey, VersionSet,
+            ContextKey, VersionSet, VersionVector,
             tests::sample::{minter, put},
         },
     },
@@ -655,9 +655,15 @@ impl Fixture {
         })
     }
 
-    /// Delivers the receipt for a handoff of one record, from a recipient that has `clock` on disk.
-    pub(crate) fn receipt(&mut self, from: NodeId, id: RpcId, verdict: Verdict, clock: &Clock) {
-        let verdicts = vec![(verdict, clock.clone())];
+    /// Delivers the receipt for a handoff of one record, from a recipient that has `vector` on disk.
+    pub(crate) fn receipt(
+        &mut self,
+        from: NodeId,
+        id: RpcId,
+        verdict: Verdict,
+        vector: &VersionVector,
+    ) {
+        let verdicts = vec![(verdict, vector.clone())];
         let reply = Receipt {
             verdicts,
             share: 1_000,

@@ -13,10 +13,10 @@ use crate::{
     },
     message::{
         Class, Message, RpcId,
+        anti_entropy::TreeMessage,
         gc::GcMessage,
         maintenance::{AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage},
         ring::RingMessage,
-        sync::TreeMessage,
     },
     node::{parts::Parts, view::View},
     runtime::context::{Cx, Shared},
@@ -167,7 +167,7 @@ impl Parts {
                 .deliver_reply(cx, from, id, Message::Tree { id, body });
         } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
-            self.sync.on_message(cx, from, id, body);
+            self.anti_entropy.on_message(cx, from, id, body);
         }
     }
 
@@ -194,7 +194,7 @@ impl Parts {
         let cx = &mut shared.cx();
         let answer = match body {
             MaintenanceMessage::Scrub(AskScrub { begin }) => {
-                MaintenanceMessage::Scrubbing(self.sync.on_scrub_request(cx, begin))
+                MaintenanceMessage::Scrubbing(self.anti_entropy.on_scrub_request(cx, begin))
             }
             MaintenanceMessage::Compact(AskCompaction { begin }) => {
                 MaintenanceMessage::Compacting(Box::new(self.start_or_poll_compaction(cx, begin)))
@@ -246,7 +246,7 @@ impl Parts {
     /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
     /// removes expired values and dropped buckets.
     fn start_or_poll_compaction(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
-        let scrub = self.sync.on_scrub_request(cx, begin);
+        let scrub = self.anti_entropy.on_scrub_request(cx, begin);
         if begin {
             self.compaction_wished = scrub.wished;
         }

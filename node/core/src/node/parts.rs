@@ -10,13 +10,13 @@ use quorate_gossip::Instant;
 use crate::{
     cluster::{Cluster, options::Options},
     maintain::{
-        due::Due,
+        anti_entropy::{AntiEntropy, lags::SiteLags},
+        expiry::Expiry,
         gc::TombstoneGc,
         hints::Hints,
         lifecycle::directory::Directory,
         rebalance::change::RingChange,
         recover::DamageTotals,
-        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
     },
     runtime::{
         derived::{Derived, DerivedTables, MaintenanceSchedule},
@@ -53,11 +53,11 @@ pub(crate) struct Parts {
     pub(crate) forward_dedup: ForwardDedup,
     /// Hinted handoff.
     pub(crate) hints: Hints,
-    pub(crate) sync: AntiEntropy,
+    pub(crate) anti_entropy: AntiEntropy,
     /// How far the other sites may be behind.
     pub(crate) lags: SiteLags,
     /// Removes expired values, and finds the candidates of `gc`.
-    pub(crate) due: Due,
+    pub(crate) expiry: Expiry,
     pub(crate) gc: TombstoneGc,
     /// The life cycle of the data directory, which the members may refuse as outdated.
     pub(crate) directory: Directory,
@@ -89,9 +89,9 @@ impl Parts {
             watchers: Watchers::default(),
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now),
-            sync: AntiEntropy::new(cluster, stored.scrub.as_ref()),
+            anti_entropy: AntiEntropy::new(cluster, stored.scrub.as_ref()),
             lags: SiteLags::new(stored.agreed.as_ref(), now),
-            due: Due::new(stored.due.as_ref(), now),
+            expiry: Expiry::new(stored.due.as_ref(), now),
             gc: TombstoneGc::new(now),
             directory: Directory::new(identity, now),
             rebalance: RingChange::new(stored, cluster, &identity, now),
@@ -105,11 +105,11 @@ impl Parts {
     /// The list of derived tables.
     pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
         let tables: [&mut dyn Derived; _] = [
-            &mut self.sync.forest,
-            &mut self.sync.sections,
+            &mut self.anti_entropy.forest,
+            &mut self.anti_entropy.sections,
             &mut self.indexes,
             &mut self.logs,
-            &mut self.due,
+            &mut self.expiry,
         ];
         let tables = tables.into_iter();
         #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::{
         notice::{InternalEvent, Notice},
         outbox::Continuation,
     },
-    maintain::{gc::queue::Queue, recover::recover, sync::anti_entropy::AntiEntropy},
+    maintain::{anti_entropy::AntiEntropy, gc::queue::Queue, recover::recover},
     message::{Class, Message},
     node::parts::Parts,
     replica::{Caller, Done, Location, RecordChange},
@@ -67,7 +67,8 @@ impl Parts {
                 self.route_internal_event(shared, event);
             } else if let Some(damage) = shared.replica.poll_damaged() {
                 if !damage.location().is_hint() {
-                    self.sync.invalidate_leaf_of(damage.location().key.token);
+                    self.anti_entropy
+                        .invalidate_leaf_of(damage.location().key.token);
                 }
                 let operations = &mut self.operations;
                 let totals = &mut self.damage_totals;
@@ -127,10 +128,10 @@ impl Parts {
         }
         match caller {
             Caller::Nobody => {}
-            Caller::Tree(task) => self.sync.on_job_done(cx, task, record_key, done),
+            Caller::Tree(task) => self.anti_entropy.on_job_done(cx, task, record_key, done),
             Caller::Inquiry(number) => self.hints.on_hint_read(cx, number, location, done),
-            Caller::Due(position) => {
-                self.due
+            Caller::Expiry(position) => {
+                self.expiry
                     .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
             }
             Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
@@ -168,7 +169,9 @@ impl Parts {
                 self.rebalance
                     .transfers
                     .on_page_stored(&mut shared.cx(), transfer, bytes, next);
-                self.sync.rebuild.on_page_stored(shared.cluster.now.mono);
+                self.anti_entropy
+                    .rebuild
+                    .on_page_stored(shared.cluster.now.mono);
             }
             InternalEvent::Pulled(handle) => {
                 self.rebalance
@@ -184,7 +187,7 @@ impl Parts {
                 strong::begin::repropose_state(&mut shared.cx(), operations, &key);
             }
             InternalEvent::Reached(node) => {
-                self.sync.on_peer_up(&mut shared.cx(), node);
+                self.anti_entropy.on_peer_up(&mut shared.cx(), node);
                 self.hints.on_peer_up(&mut shared.cx(), node);
             }
             InternalEvent::DirectoryRefused => {
@@ -209,7 +212,7 @@ impl Parts {
             InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
                 // records, before the node serves again.
-                self.sync = AntiEntropy::new(&shared.cluster, None);
+                self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
                 self.gc.candidates = Queue::default();
                 self.derived().invalidate(&shared.cx(), Loss::Quarantine);
                 self.hints.reset_deliveries(now);
@@ -235,7 +238,7 @@ impl Parts {
                 }
                 // All nodes hear when a slow peer refutes a suspicion. Their handshakes would make it slower.
                 if update.state == State::Up && shared.cluster.keeps_in_touch_with(update.node) {
-                    self.sync.on_peer_up(&mut shared.cx(), update.node);
+                    self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
                     self.directory
                         .announce_directory(&mut shared.cx(), update.node);
                     self.rebalance.send_progress(&mut shared.cx(), update.node);

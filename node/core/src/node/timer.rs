@@ -39,7 +39,7 @@ const TIMERS: &[Timer] = &[
         fire: |_, Shared { cluster, .. }| cluster.gossip.handle_timeout(cluster.now.mono),
     },
     Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.sync.poll_timeout()),
+        deadline: |parts, shared| unless_quarantining(shared, parts.anti_entropy.poll_timeout()),
         fire: run_anti_entropy,
     },
     Timer {
@@ -49,7 +49,7 @@ const TIMERS: &[Timer] = &[
     Timer {
         deadline: |parts, _| parts.derived_schedule.next_timeout(),
         fire: |parts, shared| {
-            parts.due.gc_has_room = parts.gc.candidates.has_room();
+            parts.expiry.gc_has_room = parts.gc.candidates.has_room();
             parts.derived().on_timeout(&mut shared.cx());
         },
     },
@@ -100,7 +100,7 @@ fn unless_quarantining(shared: &Shared, deadline: Instant) -> Option<Instant> {
 fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
     let now = shared.cluster.now.mono;
     // The governor sets the pace of background work, so it samples the load before a tick starts any.
-    if parts.sync.next_tick_at() <= now {
+    if parts.anti_entropy.next_tick_at() <= now {
         let Shared {
             cluster,
             governor,
@@ -111,8 +111,10 @@ fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
         governor.tick(now, load.requests, cluster.limits.requests_max);
     }
     let recovering = parts.operations.recoveries().len();
-    parts.sync.on_timeout(&mut shared.cx(), recovering);
-    parts.lags.persist_if_due(&mut shared.cx(), &parts.sync);
+    parts.anti_entropy.on_timeout(&mut shared.cx(), recovering);
+    parts
+        .lags
+        .persist_if_due(&mut shared.cx(), &parts.anti_entropy);
 }
 
 fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {

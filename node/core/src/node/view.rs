@@ -16,7 +16,7 @@ use crate::{
     cluster::{access::AccessTable, hedging::Hedging},
     effect::api::{Gauges, Moment},
     maintain::transfer::plan::Reason,
-    message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
+    message::{BucketId, anti_entropy::PairReport, hint::HintTotals, ring::Progress},
     node::parts::Parts,
     runtime::context::Shared,
     serve::{admin::status, range::kinds::ReadPool},
@@ -276,7 +276,7 @@ impl<'a> View<'a> {
     /// Returns how far this node and its partners in each other site may differ.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
-        let lags = self.parts.sync.site_lags(&self.shared.cluster);
+        let lags = self.parts.anti_entropy.site_lags(&self.shared.cluster);
         self.parts.lags.fill_in_stored_lags(
             lags,
             self.shared.clock.confirmed_ms(self.shared.cluster.now),
@@ -299,14 +299,14 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn pairs(self) -> Vec<PairReport> {
         self.parts
-            .sync
+            .anti_entropy
             .pair_reports(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
     /// Returns the ids of the comparisons of Merkle trees that this node leads now.
     #[must_use]
     pub fn comparisons(self) -> Vec<u64> {
-        self.parts.sync.session_ids().collect()
+        self.parts.anti_entropy.session_ids().collect()
     }
 
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
@@ -337,7 +337,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
-            self.parts.due.tombstones(),
+            self.parts.expiry.tombstones(),
             self.parts.gc.candidates.waiting_count(),
         )
     }
@@ -351,14 +351,16 @@ impl<'a> View<'a> {
     /// True if this node's Merkle tree covers all its stored records.
     #[must_use]
     pub fn is_tree_ready(self) -> bool {
-        self.parts.sync.is_ready()
+        self.parts.anti_entropy.is_ready()
     }
 
     /// Checks this node's Merkle tree against all its stored records, and describes a difference.
     /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        self.parts.sync.audit_trees(&self.shared.cluster, objects)
+        self.parts
+            .anti_entropy
+            .audit_trees(&self.shared.cluster, objects)
     }
 
     /// Checks the Merkle tree that a restart would load against all stored records, and describes a
@@ -373,7 +375,9 @@ impl<'a> View<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        self.parts.sync.audit_stored_hashes(cluster, objects, trees)
+        self.parts
+            .anti_entropy
+            .audit_stored_hashes(cluster, objects, trees)
     }
 
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on
@@ -516,7 +520,7 @@ impl<'a> View<'a> {
                 pool.max_concurrent_reads(&self.shared.cluster.limits),
             ));
         }
-        gauges.extend(self.parts.sync.load());
+        gauges.extend(self.parts.anti_entropy.load());
         gauges
     }
 
@@ -525,7 +529,7 @@ impl<'a> View<'a> {
     pub fn status(self) -> NodeStatus {
         let corrupt = self.parts.damage_totals.found;
         let repaired = self.parts.damage_totals.repaired;
-        let (behind_keys, oldest) = self.parts.sync.repair_backlog();
+        let (behind_keys, oldest) = self.parts.anti_entropy.repair_backlog();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
             id: Some(self.shared.replica.identity().uuid.to_string()),
@@ -537,7 +541,7 @@ impl<'a> View<'a> {
             gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
                 .parts
-                .sync
+                .anti_entropy
                 .ms_since_scrub(self.shared.cluster.now)
                 .map(|ms| ms / 1_000),
             quarantine: self.parts.directory.quarantine_totals().0,
@@ -582,7 +586,7 @@ impl<'a> View<'a> {
             (JobKind::Refill, transfers(Reason::Refill)),
             (JobKind::Transfer, transfers(Reason::RingChange)),
             (JobKind::Cleanup, self.parts.rebalance.cleanup_progress(now)),
-            (JobKind::Scrub, self.parts.sync.scrub_progress(now)),
+            (JobKind::Scrub, self.parts.anti_entropy.scrub_progress(now)),
         ];
         jobs.into_iter()
             .filter_map(|(kind, progress)| {

@@ -1,5 +1,5 @@
 //! Carries out garbage collection that all owners have agreed on: deletes a tombstone, or drops
-//! entries of a clock.
+//! entries of a version vector.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{
 use crate::model::versions::digest;
 
 impl Replica {
-    /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of
+    /// Deletes a tombstone or drops old version vector entries, if the record is durable, is not suspected of
     /// lacking writes, and is still in the state that all owners agreed on.
     pub(super) fn collect_garbage(
         &mut self,

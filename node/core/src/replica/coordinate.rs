@@ -1,5 +1,7 @@
-//! Coordinates a write on this replica: merges the state of other replicas, lets the mode apply the write,
-//! and makes the result the key's latest state.
+//! The local step of coordinating a write.
+//!
+//! Any state read from other replicas is merged first. The write is then applied according to the
+//! bucket's mode, and the result becomes the key's latest state.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -54,7 +56,7 @@ impl Replica {
                 let received = self.merge_received(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
-                let nothing = received.version_set.clock().is_empty();
+                let nothing = received.version_set.version_vector().is_empty();
                 (!nothing).then_some((Cow::Owned(received.version_set), received.changed))
             }
             (latest, None) => latest
@@ -82,7 +84,7 @@ impl Replica {
             } => {
                 // The owners are unlikely to include what a fallback holds.
                 let before =
-                    seen.filter(|_| !location.is_hint() && !version_set.rules().computes_clock());
+                    seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
                 let delta = before.map(|before| version_set.since(before, &named));
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));

@@ -112,26 +112,26 @@ impl Replica {
         fresh: End,
     ) -> Result<(Actor, Option<Rule>), Refusal> {
         let proof;
-        let clock = if location.is_hint() {
+        let vector = if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
             proof = local.and_then(|hint| {
                 self.fallback_shards
-                    .last_own_dot_clock(&location.key, gc_epoch, hint)
+                    .last_own_dot_vector(&location.key, gc_epoch, hint)
             });
             proof.as_ref()
         } else {
-            local.map(VersionSet::clock)
+            local.map(VersionSet::version_vector)
         };
         let uuid = self.minter.uuid();
-        let clock = clock.filter(|clock| {
-            let (epoch, _) = clock.highest(uuid);
+        let vector = vector.filter(|vector| {
+            let (epoch, _) = vector.highest(uuid);
             let actor = Actor { uuid, epoch };
             // A shard that cannot make its duplicates ends, and keeps its list instead.
             let lacks_duplicates =
                 counter.lacks_duplicates_for(actor, |dot| self.increment_outcome(dot));
             !lacks_duplicates && !counter.outlasts(actor, fresh)
         });
-        let actor = self.minter.actor(clock);
+        let actor = self.minter.actor(vector);
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
     }
 

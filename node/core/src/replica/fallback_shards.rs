@@ -1,19 +1,21 @@
-//! Lets a fallback go on with its shard of a counter, so that shards grow with faults, not with requests.
+//! Lets a fallback node reuse its shard of a counter, so that an outage does not add a shard for every
+//! increment.
 //!
-//! An owner proves by its record that it knows all its increments. A hint is a poor proof: it is deleted
-//! after each delivery, and comes back with the next write of another node. Each time, the rules of
-//! `versions` would begin a new shard. So a fallback remembers its last dot in memory, and
-//! goes on from any state that has this dot. Forgetting is always safe: it costs one shard.
+//! A node may extend its shard only if it knows all of its own earlier increments. An owner's record
+//! proves that, but a hint does not: hints are deleted on delivery and can be recreated by another
+//! node's write. The rules in `versions` would start a new shard each time. Instead, a fallback
+//! remembers the dot of its last increment in memory, and continues from any state that includes that
+//! dot. Losing this memory is safe, and costs one extra shard.
 //!
-//! A shard may be folded once its hint is gone. Every fold first raises the GC epoch of all members,
-//! so a shard ends when its GC epoch changes.
+//! Once the hint is gone, garbage collection may fold the shard into the counter's base. A fold first
+//! advances the GC epoch on all members, so a shard is never reused across GC epochs.
 
 use std::collections::BTreeMap;
 
 use crate::{
     model::{
         gc_epoch::GcEpoch,
-        versions::{Clock, Dot, VersionSet},
+        versions::{Dot, VersionSet, VersionVector},
     },
     storage::RecordKey,
 };
@@ -74,7 +76,7 @@ impl FallbackShards {
     /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
     pub(super) fn keep_delivered_hint(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
         let last = self.hinted.get(key).copied();
-        let Some(last) = last.filter(|last| hint.clock().covers(last.dot)) else {
+        let Some(last) = last.filter(|last| hint.version_vector().covers(last.dot)) else {
             return;
         };
         self.hinted.remove(key);
@@ -98,17 +100,17 @@ impl FallbackShards {
         (at_ms.saturating_sub(last.at_ms) <= IDLE_MAX_MS).then_some(hint)
     }
 
-    /// Returns a clock with only the last dot of this node, if its shard can go on from `state`.
-    pub(super) fn last_own_dot_clock(
+    /// Returns a version vector with only the last dot of this node, if its shard can go on from `state`.
+    pub(super) fn last_own_dot_vector(
         &self,
         key: &RecordKey,
         gc_epoch: GcEpoch,
         state: &VersionSet,
-    ) -> Option<Clock> {
+    ) -> Option<VersionVector> {
         let last = self.last_write(key, gc_epoch)?;
-        let mut clock = Clock::new();
-        clock.insert(last.dot);
-        state.clock().covers(last.dot).then_some(clock)
+        let mut vector = VersionVector::new();
+        vector.insert(last.dot);
+        state.version_vector().covers(last.dot).then_some(vector)
     }
 
     fn last_write(&self, key: &RecordKey, gc_epoch: GcEpoch) -> Option<&LastWrite> {
@@ -150,7 +152,7 @@ mod tests {
             },
         );
         assert_eq!(
-            shards.last_own_dot_clock(&key, GcEpoch::new(5), &older),
+            shards.last_own_dot_vector(&key, GcEpoch::new(5), &older),
             None
         );
         shards.keep_delivered_hint(&key, &older, 0);
@@ -165,11 +167,11 @@ mod tests {
         );
         assert!(
             shards
-                .last_own_dot_clock(&key, GcEpoch::new(5), &hint)
+                .last_own_dot_vector(&key, GcEpoch::new(5), &hint)
                 .is_some()
         );
         assert_eq!(
-            shards.last_own_dot_clock(&key, GcEpoch::new(6), &hint),
+            shards.last_own_dot_vector(&key, GcEpoch::new(6), &hint),
             None
         );
         assert_eq!(shards.delivered_hint(&key, GcEpoch::new(6), 0), None);

@@ -1,5 +1,5 @@
 //! Decides what a record adds to the hash of its leaf: a keyed hash of bucket, key, versions and
-//! clock.
+//! version vector.
 //!
 //! - Ids of superseded operations are left out, since each node forgets them at its own time.
 //! - The value of a version that expires is left out too, since each replica removes it at its own
@@ -64,13 +64,13 @@ impl Hasher {
         }
     }
 
-    /// The hash of a key's versions and clock. Zero if there are none.
+    /// The hash of a key's versions and version vector. Zero if there are none.
     pub(crate) fn hash_version_set(&mut self, key: &RecordKey, version_set: &VersionSet) -> u64 {
-        if version_set.clock().is_empty() {
+        if version_set.version_vector().is_empty() {
             return 0;
         }
         self.begin_record(key);
-        codec::put_clock(&mut self.scratch, version_set.clock());
+        codec::put_version_vector(&mut self.scratch, version_set.version_vector());
         for (dot, sibling) in version_set.siblings() {
             let lasts = sibling.expires_at_ms.is_none();
             let value = sibling.value.as_ref().filter(|_| lasts);

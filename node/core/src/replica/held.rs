@@ -119,13 +119,14 @@ impl Held {
     }
 }
 
-/// Encodes a key's versions and clock (`version_set`) as its record, and returns that as its new state.
+/// Encodes a key's versions and version vector (`version_set`) as its record, and returns that as its new
+/// state.
 pub(crate) fn encode_record(key: &RecordKey, version_set: VersionSet, suspect: bool) -> Held {
     encode_with_vote(key, version_set, suspect, None)
 }
 
-/// Encodes a key's versions and clock as its record, like [`encode_record`], but with this replica's Paxos
-/// vote.
+/// Encodes a key's versions and version vector as its record, like [`encode_record`], but with this
+/// replica's Paxos vote.
 pub(crate) fn encode_with_vote(
     key: &RecordKey,
     version_set: VersionSet,

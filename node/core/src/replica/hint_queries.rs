@@ -1,4 +1,4 @@
-//! Fills the index of hints, and answers which hints this node holds or is about to write.
+//! Loads the hint index at startup, and looks up hints that are stored or about to be written.
 
 use std::ops::RangeInclusive;
 

@@ -1,11 +1,11 @@
-//! An index of the hints that this node keeps: for which replicas, of which keys, and how large.
+//! An in-memory index of the hints on this node, with the intended replica, key and size of each.
 //!
-//! The index is held in memory and updated with every write. After a start it is filled from the store
-//! in the background. Until then, new hints are refused, because the total size of hints is unknown.
-//! The index tells at once whether a key or range has a hint, including hints that are still being
-//! written.
+//! The index shows whether a key or range has hints without reading the disk. Every hint write updates
+//! it, so it includes hints that are not yet durable.
 //!
-//! Not decided here: when hints are delivered, and to which node.
+//! After a restart, the index is rebuilt from the store in the background. The node rejects new hints
+//! in the meantime, because it cannot enforce the limit on their total size. For delivery, see
+//! `maintain::hints`.
 
 use std::{collections::BTreeMap, ops::Bound};
 

@@ -20,8 +20,8 @@ use crate::{
         gc_epoch::GcEpoch,
         indexed_queue::IndexedQueue,
         versions::{
-            Admission, Clock, Dot, Rule, VersionSet, VersionWrite, counter::Base, mode::Effect,
-            strong::Round,
+            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite, counter::Base,
+            mode::Effect, strong::Round,
         },
     },
     storage::{RecordKey, Ticket, format::Record, pieces},
@@ -94,7 +94,7 @@ pub(crate) enum Caller {
     /// collected, or collects it.
     Gc(u64),
     /// Housekeeping, for the row at this position in its current step.
-    Due(usize),
+    Expiry(usize),
     /// A peer that acts as Paxos proposer for a strongly consistent key.
     Proposer(NodeId, RpcId),
     /// No recipient: a repair in the background.
@@ -130,7 +130,7 @@ impl Caller {
             | Self::Lagging(..)
             | Self::Inquiry(_)
             | Self::Proposer(..) => false,
-            Self::Item(..) | Self::Tree(_) | Self::Due(_) | Self::Gc(_) | Self::Nobody => true,
+            Self::Item(..) | Self::Tree(_) | Self::Expiry(_) | Self::Gc(_) | Self::Nobody => true,
         }
     }
 
@@ -145,7 +145,7 @@ impl Caller {
             | Self::Lagging(..)
             | Self::Tree(_)
             | Self::Inquiry(_)
-            | Self::Due(_)
+            | Self::Expiry(_)
             | Self::Gc(_)
             | Self::Nobody => None,
         }
@@ -213,9 +213,9 @@ pub(crate) enum Job {
     Unindex(Bytes, Arc<[IndexInfo]>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
-    /// Paxos phase 2 on a strong key: accepts a proposed state. The clock is its base, as in [`Merge`]. The
-    /// number is the GC epoch under which the proposer made the state.
-    Accept(VersionSet, Clock, GcEpoch),
+    /// Paxos phase 2 on a strong key: accepts a proposed state. The version vector is its base, as in
+    /// [`Merge`]. The number is the GC epoch under which the proposer made the state.
+    Accept(VersionSet, VersionVector, GcEpoch),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
     /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
@@ -227,8 +227,9 @@ pub(crate) enum Job {
 #[derive(Debug)]
 pub(crate) struct Merge {
     pub(crate) incoming: VersionSet,
-    /// If `incoming` is the outline of a delta, the clock that the local state must include. Else empty.
-    pub(crate) base: Clock,
+    /// If `incoming` is the outline of a delta, the version vector that the local state must include.
+    /// Else empty.
+    pub(crate) base: VersionVector,
     /// The encoded record of `incoming`. It is stored unchanged if the merge adds nothing to it.
     pub(crate) bytes: Option<Bytes>,
     /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
@@ -248,7 +249,7 @@ impl Merge {
     pub(crate) fn of(record: Record, bytes: Bytes, gc_epoch: GcEpoch) -> Self {
         Self {
             incoming: record.version_set,
-            base: Clock::new(),
+            base: VersionVector::new(),
             // A suspect record's bytes cannot be stored as they are: that flag describes the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
             recovers: None,
@@ -259,7 +260,7 @@ impl Merge {
     }
 
     /// Turns this into the merge of a delta, unless `base` is empty. The bytes of a delta are never stored.
-    pub(crate) fn with_delta_base(self, base: Clock) -> Self {
+    pub(crate) fn with_delta_base(self, base: VersionVector) -> Self {
         let bytes = self.bytes.filter(|_| base.is_empty());
         Self {
             base,
@@ -449,11 +450,11 @@ pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
 }
 
 /// A garbage collection of one record that all owners have agreed on: the digest of the agreed state,
-/// and whether to delete the record or compact its clock.
+/// and whether to delete the record or compact its version vector.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GcRequest {
     pub(crate) digest: u128,
-    /// True to delete the record, false to compact its clock.
+    /// True to delete the record, false to compact its version vector.
     pub(crate) deletes: bool,
 }
 

@@ -1,10 +1,11 @@
-//! The queue of a busy key: which jobs wait there, and how they are cancelled.
+//! Per-key job queues, and the cancellation of queued jobs.
 //!
-//! Every job waits while its key is read from the store. Puts and merges also wait while a hot key has
-//! [`key_writes_max`](Limits::key_writes_max) writes in flight, and then share one write (group commit).
+//! Jobs queue while their record is being loaded. Puts and merges also queue when the key already has
+//! [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then combined into one write
+//! (group commit).
 //!
-//! A job that is cancelled in the queue has certainly had no effect. A job that has started is never
-//! interrupted.
+//! Only queued jobs can be cancelled, which guarantees that a cancelled job had no effect. A job that
+//! has started always runs to completion.
 
 use quorate_wire::Limit;
 

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     model::versions::{
-        Actor, Clock, LeaseExhausted, Stamp, VersionSet,
+        Actor, LeaseExhausted, Stamp, VersionSet, VersionVector,
         strong::{Ballot, Round, apply},
     },
     storage::{
@@ -148,7 +148,7 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         mut incoming: VersionSet,
-        base: &Clock,
+        base: &VersionVector,
     ) -> Result<(Voted, bool), Refusal> {
         let held = self
             .acceptor_state(entry, location)

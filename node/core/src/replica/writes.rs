@@ -1,6 +1,7 @@
-//! The life of a write: the replica sends a key's state to the store, which completes or refuses it.
+//! Submits a key's new state to the store, and handles the completion or rejection of that write.
 //!
-//! Writes end in the order in which they were sent. The node adds the rows of the derived tables on the way.
+//! Writes finish in submission order. Before a write reaches the store, the node adds the corresponding
+//! updates to derived tables, such as indexes and Merkle trees, to the same batch.
 
 use std::collections::btree_map::Entry;
 

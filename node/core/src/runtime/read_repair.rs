@@ -1,7 +1,7 @@
-//! Sends read repairs to stale replicas, and tells the waiting reads the outcome.
+//! Sends read repairs to stale replicas, and reports the outcome to the reads that are waiting.
 //!
-//! Reads that need the same repair of one replica share one message, so a thousand readers of one
-//! stale key cause one message.
+//! Identical repairs for the same replica are coalesced into one message, so that a frequently read key
+//! does not flood a stale replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -116,7 +116,7 @@ impl Repairs {
             self.rpcs.remove(&(replica, old.rpc));
             // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
             // data into it, so that it serves those reads too.
-            if version_set.sync(&old.version_set).is_ok() {
+            if version_set.merge(&old.version_set).is_ok() {
                 gc_epoch = gc_epoch.min(old.gc_epoch);
                 waiting = old.waiting;
                 let record = Record::of(version_set.clone());

@@ -1,7 +1,8 @@
-//! Admits a client's request, and starts its operation.
+//! The entry point for client requests: applies admission control and starts the matching operation.
 //!
-//! For a write, this file also decides whether this node coordinates it or forwards it. `validate`
-//! checks the arguments. Requests that change the ring or the buckets go to `rebalance` instead.
+//! Arguments are checked by `validate`. For a write, this module also chooses between coordinating it
+//! locally and forwarding it to a replica of the key. Changes to the ring or to bucket definitions are
+//! handled by `maintain::rebalance` instead.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -357,7 +358,7 @@ fn begin_write(
 }
 
 /// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
-/// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
+/// actor for a key, whereas a fallback needs new ones, which stay in the key's version vector.
 fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
     let owners = cx.cluster.serving_owners(&write.record_key);

@@ -1,4 +1,7 @@
-//! Starts the read of one record in the way of its bucket's mode, for a client, a query or a feed.
+//! Starts a single-record read on behalf of a client, a query or a feed.
+//!
+//! The bucket's mode selects the protocol: a quorum read (`plain`) for eventually consistent buckets,
+//! or a linearizable read (`serve::strong`) for strong buckets.
 
 pub(crate) mod plain;
 
@@ -12,13 +15,13 @@ use crate::{
     },
     model::{
         quorum::{Nodes, Threshold},
-        versions::Clock,
+        versions::VersionVector,
     },
     runtime::context::{Cx, Origin},
     serve::{
         get::plain::{ReadFor, ReadOp, ReadRules},
         strong,
-        validate::{quorum_options_error, resolve_key, session_clock},
+        validate::{quorum_options_error, resolve_key, session_vector},
     },
     storage::RecordKey,
 };
@@ -65,9 +68,9 @@ pub(crate) fn validate_and_start(
     // Who asks several sites wants what their owners hold, and not what is within reach.
     rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
     let seen = if bucket.rules().uses_consensus() {
-        Clock::new()
+        VersionVector::new()
     } else {
-        session_clock(cx, &record_key, get)?
+        session_vector(cx, &record_key, get)?
     };
     start_with_notifiers(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
@@ -91,7 +94,7 @@ pub(crate) fn start_for_feed(
         origin,
         record_key,
         rules,
-        Clock::new(),
+        VersionVector::new(),
         notifiers,
         deadline,
     )
@@ -110,7 +113,7 @@ pub(crate) fn start(
         origin,
         record_key,
         rules,
-        Clock::new(),
+        VersionVector::new(),
         Nodes::new(),
         deadline,
     )
@@ -121,7 +124,7 @@ fn start_with_notifiers(
     origin: Origin,
     record_key: RecordKey,
     rules: ReadRules,
-    seen: Clock,
+    seen: VersionVector,
     notifiers: Nodes,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {

@@ -1,20 +1,29 @@
-//! The coordinator's side of a put or delete: decides when a write is acknowledged.
+//! Coordinates a put or delete (Dynamo, section 4.5).
 //!
-//! The coordinator creates the new version in its local record, and sends it to the other replicas
-//! while its own disk still syncs. The first message to an owner may be a delta; all others have the whole
-//! record. The coordinator answers when enough distinct replicas have the state on disk.
+//! 1. The coordinator adds a new version to its local record. A node that is not a replica of the key
+//!    first tries to pass the request to one (`forward`).
+//! 2. While the local disk write is in progress, the coordinator sends the record to the other replicas
+//!    (`replicate`). The first message to a replica may be a delta; later messages contain the whole
+//!    record.
+//! 3. With a sloppy quorum, fallback nodes store hints for unavailable replicas (`fallback`).
+//! 4. The coordinator acknowledges the write once enough distinct nodes have stored it to satisfy the
+//!    write quorum, W.
 //!
-//! If there is no quorum by the deadline, the outcome is *unknown* as soon as the
-//! version may exist anywhere; a write is *not applied* only if it failed before the version was
-//! created. `fallback` chooses the nodes that replace replicas which are down or silent.
+//! # Failures
 //!
-//! Retries, late writes and writes with a precondition first read from a quorum, to find out
-//! whether another coordinator has already applied the operation. Retries are as available as new
-//! writes: if no quorum answers, they go on without one. If the operation was then applied twice,
-//! merging reduces its copies to one.
+//! Writes are not rolled back. Once the version may exist on any node, missing the deadline is reported
+//! as an *unknown* outcome. A write is reported as *not applied* only if it failed before the version
+//! was created.
 //!
-//! If the coordinator's own record is damaged, and no quorum can replace it, another replica
-//! coordinates the write. The same happens if the coordinator's disk is slow to read the record.
+//! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt
+//! and cannot be recovered from a quorum.
+//!
+//! # Retries
+//!
+//! Retries, delayed writes and conditional writes begin with a quorum read, which reveals whether
+//! another coordinator has already applied the operation. If that read cannot reach a quorum, a retry
+//! proceeds anyway, so that retries are as available as new writes. The operation may then be applied
+//! twice, but both versions have the same operation id, and merging reduces them to one.
 
 mod errors;
 mod fallback;
@@ -263,7 +272,7 @@ impl WriteOp {
 
     /// True if a read of the bucket's R replicas finds each attempt of this write that this site has
     /// acknowledged. A write that has seen an attempt in another site carries its id along.
-    fn get_finds_attempts(&self) -> bool {
+    fn read_quorum_sees_attempts(&self) -> bool {
         let info = &self.write.bucket.info;
         !self.write.sloppy && info.r.saturating_add(self.write.w) > info.n
     }
@@ -335,7 +344,7 @@ impl WriteOp {
             sent_ms.max(now_ms)
         };
         // If such a read has not found the write, it has not ended here, and may follow all that was found.
-        let is_as_new = base.is_some() && self.reads_like_get() && self.get_finds_attempts();
+        let is_as_new = base.is_some() && self.reads_like_get() && self.read_quorum_sees_attempts();
         let version = VersionWrite {
             op: write.op,
             request_hash: write.request_hash,

@@ -22,7 +22,7 @@ use crate::{
     model::{
         quorum::Threshold,
         versions::{
-            Clock, Context, OpId, Precondition,
+            Context, OpId, Precondition, VersionVector,
             mode::{self, Effect, EffectOf, Protocol, TtlStart},
             strong::{self, apply},
         },
@@ -382,22 +382,22 @@ pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
     ))
 }
 
-/// Verifies the signed causal contexts in a get. Returns the clock of all versions that the client's
+/// Verifies the signed causal contexts in a get. Returns the version vector of all versions that the client's
 /// session has seen.
-pub(crate) fn session_clock(
+pub(crate) fn session_vector(
     cx: &Cx<'_>,
     record_key: &RecordKey,
     get: &GetRequest,
-) -> Result<Clock, ErrorBody> {
+) -> Result<VersionVector, ErrorBody> {
     if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
         return Err(invalid(format!(
             "a get brings at most {SEEN_MAX} contexts, not {count}"
         )));
     }
-    let mut seen = Clock::new();
+    let mut seen = VersionVector::new();
     for sealed in &get.seen {
-        seen.join(&decode_context(cx, record_key, sealed)?.clock);
+        seen.join(&decode_context(cx, record_key, sealed)?.vector);
     }
     Ok(seen)
 }

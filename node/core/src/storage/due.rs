@@ -16,7 +16,7 @@ pub(crate) const META_BUILT_KEY: &[u8] = b"due-built";
 pub enum Kind {
     /// A value must be removed. The row has the second by which the first value has expired.
     Expiry = 0,
-    /// A long clock must be pruned, or a counter folded. The row's second is zero.
+    /// A long version vector must be pruned, or a counter folded. The row's second is zero.
     Compaction = 1,
     /// A tombstone must be collected. The row has the second of the key's last change.
     Tombstone = 2,

@@ -62,7 +62,7 @@ pub struct LoggedName(pub RecordKey, pub u64);
 /// Returns a hash of a record's name and state. Zero if it has no state.
 #[must_use]
 pub fn state_digest(key: &RecordKey, state: Option<&VersionSet>) -> u64 {
-    let state = state.filter(|state| !state.clock().is_empty());
+    let state = state.filter(|state| !state.version_vector().is_empty());
     let seed = |state| u64::try_from(digest(state) >> 64).unwrap_or_default();
     state.map_or(0, |state| xxh3_64_with_seed(&key.key, seed(state)).max(1))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! magic 'Q' | version 2 | mode and flags | crc32c u32 | list of pieces? | body | pieces
-//! body: clock | versions | recent operations | forgotten time? | state of the mode | vote? | base?
+//! body: version vector | versions | recent operations | forgotten time? | state of the mode | vote? | base?
 //! ```
 //!
 //! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] refuses it.
@@ -31,8 +31,8 @@ use super::pieces::{self, FLAG_PIECES, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
-        Actor, Clock, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
-        VersionSet,
+        Actor, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
+        VersionSet, VersionVector,
         codec::{self, Malformed, Reader},
         strong::Strong,
     },
@@ -138,7 +138,7 @@ impl From<Malformed> for CorruptRecord {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
-    encode_with_base(key, record, &Clock::new()).bytes
+    encode_with_base(key, record, &VersionVector::new()).bytes
 }
 
 /// Encodes the delta of a record that has `record_bytes`. Returns `None` if the record itself should be
@@ -146,7 +146,7 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
 #[must_use]
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
     let Delta { base, outline } = delta;
-    let bytes = estimated_size(&outline) + codec::clock_bytes(&base);
+    let bytes = estimated_size(&outline) + codec::vector_bytes(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVES_MIN.max(record_bytes / 5) <= record_bytes;
     is_worth.then(|| encode_with_base(key, &Record::of(outline), &base).bytes)
@@ -161,7 +161,7 @@ pub fn is_delta(bytes: &[u8]) -> bool {
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
 /// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
-    let Encoded { bytes, head, ends } = encode_with_base(key, record, &Clock::new());
+    let Encoded { bytes, head, ends } = encode_with_base(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
     let mut next_piece = head;
     for (value, end) in record.version_set.values_mut().zip(ends) {
@@ -218,10 +218,10 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 }
 
 /// Encodes a record. `base` is empty unless the record is the outline of a delta.
-fn encode_with_base(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
+fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> Encoded {
     let version_set = &record.version_set;
     let pieces = pieces_of(version_set);
-    let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::clock_bytes(base));
+    let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::vector_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
     let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
@@ -244,12 +244,12 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     } else {
         version_set
     };
-    let clock = if version_set.rules().computes_clock() {
-        nothing.clock()
+    let vector = if version_set.rules().computes_vector() {
+        nothing.version_vector()
     } else {
-        version_set.clock()
+        version_set.version_vector()
     };
-    codec::put_clock(&mut out, clock);
+    codec::put_version_vector(&mut out, vector);
     codec::put_count(&mut out, versions.siblings().len());
     let mut ends = SmallVec::new();
     for (dot, sibling) in versions.siblings() {
@@ -260,14 +260,14 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     if forgotten != 0 {
         codec::put_varint(&mut out, version_set.forgotten_ms());
     }
-    let mode = put_mode(&mut out, version_set.mode(), clock);
+    let mode = put_mode(&mut out, version_set.mode(), vector);
     out[2] = mode | suspect | forgotten | vote;
     if let Some(vote) = record.vote {
         strong::put_vote(&mut out, vote);
     }
     if !base.is_empty() {
         out[2] |= FLAG_DELTA;
-        codec::put_clock(&mut out, base);
+        codec::put_version_vector(&mut out, base);
     }
     let head = out.len();
     if !pieces.is_empty() {
@@ -306,7 +306,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
         ModeState::Counter(state) => counter::estimated_size(state),
         ModeState::Document(state) => document::estimated_overhead(state),
     };
-    HEADER_BYTES + codec::clock_bytes(version_set.clock()) + 2 + values + recent + mode
+    HEADER_BYTES + codec::vector_bytes(version_set.version_vector()) + 2 + values + recent + mode
 }
 
 /// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
@@ -321,7 +321,7 @@ fn state_with_op_page(mode: &ModeState) -> Option<&Strong> {
 }
 
 /// Appends the state specific to the record's mode, and returns the mode's bits for the flags byte.
-fn put_mode(out: &mut BytesMut, mode: &ModeState, clock: &Clock) -> u8 {
+fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 {
     match mode {
         ModeState::Siblings => MODE_SIBLINGS,
         ModeState::Lww { stamp } => {
@@ -338,7 +338,7 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState, clock: &Clock) -> u8 {
             MODE_COUNTER
         }
         ModeState::Document(state) => {
-            document::put(out, state, clock);
+            document::put(out, state, vector);
             MODE_DOCUMENT
         }
     }
@@ -349,7 +349,7 @@ fn read_mode(
     code: u8,
     page: &mut Bytes,
     record: &Bytes,
-    clock: &Clock,
+    vector: &VersionVector,
 ) -> Result<ModeState, Malformed> {
     let mut stamp = || Ok(Stamp::new(u64::from_le_bytes(reader.array()?)));
     Ok(match code {
@@ -360,16 +360,16 @@ fn read_mode(
             state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
         },
         MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),
-        MODE_DOCUMENT => ModeState::Document(document::read(reader, record, clock)?.into()),
+        MODE_DOCUMENT => ModeState::Document(document::read(reader, record, vector)?.into()),
         _ => return Err(Malformed),
     })
 }
 
 fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: &Sibling) {
     let index = version_set
-        .clock()
+        .version_vector()
         .position(dot.actor)
-        .expect("a version set's clock covers its versions");
+        .expect("a version set's version vector covers its versions");
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {
@@ -478,15 +478,18 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
 /// # Errors
 ///
 /// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
-pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock), CorruptRecord> {
+pub fn decode_with_base(
+    key: &RecordKey,
+    bytes: &Bytes,
+) -> Result<(Record, VersionVector), CorruptRecord> {
     let (flags, division) = verify_checksums(key, bytes)?;
     let mut pieces = division
         .pieces
         .into_iter()
         .map(|piece| bytes.slice(piece.range));
     let mut reader = Reader::new(&bytes[division.body]);
-    let clock = reader.clock()?;
-    let siblings = read_siblings(&mut reader, &clock, bytes, &mut pieces)?;
+    let vector = reader.version_vector()?;
+    let siblings = read_siblings(&mut reader, &vector, bytes, &mut pieces)?;
     let mut page = pieces.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
     let forgotten_ms = match flags & FLAG_FORGOTTEN {
@@ -495,14 +498,14 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
-    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut page, bytes, &clock)?;
+    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut page, bytes, &vector)?;
     let has_vote = flags & FLAG_VOTE != 0;
     let vote = has_vote
         .then(|| strong::read_vote(&mut reader))
         .transpose()?;
     let base = match flags & FLAG_DELTA {
-        0 => Clock::new(),
-        _ => Some(reader.clock()?)
+        0 => VersionVector::new(),
+        _ => Some(reader.version_vector()?)
             .filter(|base| !base.is_empty())
             .ok_or(Malformed)?,
     };
@@ -510,7 +513,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     let recent =
         RecentOps::from_parts(page, tail, forgotten_ms).filter(|_| pieces.next().is_none());
     let version_set = recent
-        .and_then(|recent| VersionSet::from_parts(mode, siblings, clock, recent))
+        .and_then(|recent| VersionSet::from_parts(mode, siblings, vector, recent))
         .ok_or(Malformed)?;
     let record = Record {
         version_set,
@@ -522,7 +525,7 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
 
 fn read_siblings(
     reader: &mut Reader<'_>,
-    clock: &Clock,
+    vector: &VersionVector,
     bytes: &Bytes,
     pieces: &mut impl Iterator<Item = Bytes>,
 ) -> Result<Vec<(Dot, Sibling)>, Malformed> {
@@ -530,7 +533,7 @@ fn read_siblings(
     let mut siblings = Vec::with_capacity(count);
     for _ in 0..count {
         let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
-        let (actor, _): (Actor, u64) = *clock.entries().get(index).ok_or(Malformed)?;
+        let (actor, _): (Actor, u64) = *vector.entries().get(index).ok_or(Malformed)?;
         let n = reader.varint()?;
         let flags = reader.byte()?;
         let op = OpId {

@@ -142,7 +142,8 @@ pub fn writes<'a>(
         .as_ref()
         .map_or(&[][..], |division| &division.pieces);
     let lists = |pieces: &[Piece], one: &Piece| pieces.iter().any(|piece| piece.hash == one.hash);
-    // Leave room for the new sum of the record's Merkle leaf, which the `sync` module adds to the batch.
+    // Leave room for the new sum of the record's Merkle leaf, which the `anti_entropy` module adds to the
+    // batch.
     let mut writes = Vec::with_capacity(2);
     let table = Table::Pieces;
     for piece in earlier

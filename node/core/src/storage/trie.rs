@@ -7,7 +7,7 @@
 //! same sum, as would be easy with a plain xor.
 //!
 //! The trie is sparse: a block of 256 leaves exists only if it has records. Not decided here: what
-//! is hashed, and how the trie is kept in step with the store (`sync::merkle`).
+//! is hashed, and how the trie is kept in step with the store (`anti_entropy::merkle`).
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 

@@ -13,7 +13,7 @@ const BEGIN_MS: u64 = 5_000;
 const TURNS_MAX: usize = 6;
 
 /// True if the node `me` may begin a pause at `time_ms`, in Unix milliseconds.
-pub(crate) fn may_pause(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
+pub(crate) fn is_turn_to_reopen(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
     let Some(own) = ring.member(me) else {
         return true;
     };
@@ -35,7 +35,7 @@ mod tests {
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
         let seconds = |member: &Member| -> Vec<u64> {
-            let is_its = |second: &u64| may_pause(&ring, member.id, second * 1_000);
+            let is_its = |second: &u64| is_turn_to_reopen(&ring, member.id, second * 1_000);
             (0..60).filter(is_its).collect()
         };
         let turns: Vec<_> = ring.members().iter().map(seconds).collect();

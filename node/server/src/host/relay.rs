@@ -16,7 +16,7 @@ use super::Host;
 use crate::net::link::Link;
 
 /// How long a publisher waits for peers that take messages more slowly than it sends them.
-const ROOM_WAIT: Duration = Duration::from_secs(1);
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
 pub(super) type Receiver = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
@@ -59,7 +59,7 @@ impl Host {
     /// down. A peer that is out of reach, or makes no room in time, misses the message.
     pub(crate) async fn publish(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
-        let until = Instant::now() + ROOM_WAIT;
+        let until = Instant::now() + BACKPRESSURE_TIMEOUT;
         for (peer, link) in self.peer_links() {
             let max_wait = || {
                 if self.inner().node.view().out_of_reach().contains(&peer) {

@@ -47,8 +47,8 @@ use super::{
     tally::BulkTally,
 };
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::{
         output::{Out, note},
         quoting::{program, show_key},

@@ -20,8 +20,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::{
         output::Out,
         table::{Column::Left, table},

@@ -17,8 +17,8 @@ use serde_json::json;
 
 use super::ring::staged_lines;
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::output::{Out, note},
 };
 

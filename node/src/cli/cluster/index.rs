@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::{
         output::Out,
         quoting::program,

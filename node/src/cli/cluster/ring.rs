@@ -17,8 +17,8 @@ use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, Trans
 use serde_json::{Value, json};
 
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::{
         output::{Out, OutputFormat, note},
         table::{

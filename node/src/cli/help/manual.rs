@@ -8,9 +8,10 @@ use std::{fs, io};
 use clap::{Command as Grammar, CommandFactory as _};
 use serde_json::json;
 
-use super::{examples::examples_of, groups};
+use super::groups;
 use crate::cli::{
     cluster::{ClusterCommand, RingCommand},
+    examples::examples_of,
     failure::Failure,
     grammar::{Cli, Command, Manual},
     terminal::output::{Out, note},

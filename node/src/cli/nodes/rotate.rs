@@ -26,9 +26,9 @@ use rcgen::KeyPair;
 
 use super::pki::{self, Anchor, CertificateAuthority};
 use crate::cli::{
+    examples::examples,
     failure::Failure,
     files::replace_file,
-    help::examples::examples,
     terminal::output::{OutputFormat, note},
 };
 

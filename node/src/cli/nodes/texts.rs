@@ -8,11 +8,11 @@ use quorate_ring::MAIN_SITE;
 use quorate_server::config::MemberConfig;
 
 /// The section of a configuration whose certificates are in the directory `tls` beside it.
-pub(super) const TLS: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\n\
+pub(crate) const TLS: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\n\
     key = \"tls/node.key\"\ncluster_key = \"tls/cluster.key\"\n";
 
 /// Returns the line that names a site. A cluster without sites needs none.
-pub(super) fn site_setting(site: &str) -> String {
+pub(crate) fn site_setting(site: &str) -> String {
     if site == MAIN_SITE {
         String::new()
     } else {
@@ -21,7 +21,7 @@ pub(super) fn site_setting(site: &str) -> String {
 }
 
 /// Returns the entry of one founder.
-pub(super) fn member(member: &MemberConfig) -> String {
+pub(crate) fn member(member: &MemberConfig) -> String {
     let MemberConfig {
         name,
         address,
@@ -37,13 +37,13 @@ pub(super) fn member(member: &MemberConfig) -> String {
 }
 
 /// Returns a list of strings.
-pub(super) fn list(items: impl Iterator<Item = impl Display>) -> String {
+pub(crate) fn list(items: impl Iterator<Item = impl Display>) -> String {
     let items: Vec<_> = items.map(|item| format!("\"{item}\"")).collect();
     format!("[{}]", items.join(", "))
 }
 
 /// Returns a profile whose certificates are in the directory `client` beside it.
-pub(super) fn profile(addresses: impl Iterator<Item = impl Display>) -> String {
+pub(crate) fn profile(addresses: impl Iterator<Item = impl Display>) -> String {
     format!(
         "nodes = {}\nca = \"client/ca.pem\"\ncert = \"client/client.pem\"\nkey = \"client/client.key\"\n",
         list(addresses)

@@ -14,8 +14,8 @@ use super::{
     secret::SecretArgs,
 };
 use crate::cli::{
+    examples::examples,
     failure::Failure,
-    help::examples::examples,
     terminal::output::{OutputFormat, line, note},
 };
 

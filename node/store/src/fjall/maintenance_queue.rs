@@ -26,7 +26,7 @@ pub(super) struct MaintenanceState {
     /// True while only an operator or a nearly full disk may cause a compaction.
     pub(super) is_deferred: bool,
     /// True while it is another node's turn to reopen its store.
-    pub(super) must_not_pause: bool,
+    pub(super) must_not_reopen: bool,
     /// Compaction requests are numbered; this is the number of the latest one.
     pub(super) wished: u64,
     pub(super) compaction: Compaction,

@@ -164,7 +164,7 @@ fn a_large_store_reopens_only_in_its_turn() {
         disk_low_bytes: 0,
         ..options()
     });
-    engine.reader.allow_pause(false);
+    engine.reader.set_reopen_allowed(false);
     let deletes: Vec<Write> = (100..KEYS).map(delete).collect();
     engine.commit(&deletes, Persist::Now).unwrap();
     let before = bytes_beside(&table);
@@ -174,7 +174,7 @@ fn a_large_store_reopens_only_in_its_turn() {
     });
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(engine.reader.compaction().fulfilled, 0);
-    engine.reader.allow_pause(true);
+    engine.reader.set_reopen_allowed(true);
     until("the compaction ends", || {
         engine.reader.compaction().fulfilled == 1
     });

@@ -306,8 +306,8 @@ impl FjallReader {
 
     /// Unless `is_allowed`, a large store waits before it reopens to reclaim space. A nearly full disk does
     /// not wait. At first it is allowed.
-    pub fn allow_pause(&self, is_allowed: bool) {
-        self.maintenance_queue.state().must_not_pause = !is_allowed;
+    pub fn set_reopen_allowed(&self, is_allowed: bool) {
+        self.maintenance_queue.state().must_not_reopen = !is_allowed;
     }
 
     /// Returns the progress of the compactions requested with [`compact`](Self::compact).

@@ -123,7 +123,7 @@ impl Space<'_> {
     fn await_turn(&self, disk_low_bytes: u64) -> SpaceResult<()> {
         while self.free_bytes()? >= disk_low_bytes {
             let state = self.maintenance_queue.state();
-            if !state.must_not_pause {
+            if !state.must_not_reopen {
                 break;
             }
             if state.is_urgent() || state.suspect.is_some() {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event as NodeEvent,
-    message::{Message, ReplicaState, range::RangePage, sync::TreeMessage},
-    model::{gc_epoch::GcEpoch, versions::Clock},
+    message::{Message, ReplicaState, anti_entropy::TreeMessage, range::RangePage},
+    model::{gc_epoch::GcEpoch, versions::VersionVector},
     storage::{RecordKey, format},
 };
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl World {
-    /// Checks that a node may delete a tombstone, or compact a clock.
+    /// Checks that a node may delete a tombstone, or compact a version vector.
     pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
         let NodeEvent::Collected {
             key,
@@ -63,8 +63,8 @@ impl World {
             Ok(())
         });
         self.rule(ruling);
-        let seen = self.collected_clocks.entry(number).or_default();
-        seen.join(state.clock());
+        let seen = self.collected_vectors.entry(number).or_default();
+        seen.join(state.version_vector());
         if !gone {
             let kept = state.siblings().map(|(dot, _)| dot).collect();
             self.kept_dots.insert(number, kept);
@@ -76,9 +76,9 @@ impl World {
             self.history.collected[index_of(number)] = self.now;
         }
         self.kept_dots.remove(&number);
-        let dead = self.dead_clocks.entry(number).or_default();
-        dead.join(state.clock());
-        for index in self.dropped(number, state.clock()) {
+        let dead = self.dead_vectors.entry(number).or_default();
+        dead.join(state.version_vector());
+        for index in self.dropped(number, state.version_vector()) {
             self.session.collected(&mut self.history, index, None);
             self.history.collected_ops.insert(index);
         }
@@ -91,14 +91,14 @@ impl World {
         }
     }
 
-    /// Returns the deletes and expired values that a clock covers, even if the clock was compacted
-    /// since. Coordinators drop such versions.
-    pub(crate) fn dropped(&self, key: u32, clock: &Clock) -> Vec<OpIndex> {
-        let compacted = self.collected_clocks.get(&key);
+    /// Returns the deletes and expired values that a version vector covers, even if the version vector
+    /// was compacted since. Coordinators drop such versions.
+    pub(crate) fn dropped(&self, key: u32, vector: &VersionVector) -> Vec<OpIndex> {
+        let compacted = self.collected_vectors.get(&key);
         let kept = self.kept_dots.get(&key);
         let covers = |dot| {
             let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
-            clock.covers(dot) || (compacted.is_some_and(|clock| clock.covers(dot)) && !is_kept())
+            vector.covers(dot) || (compacted.is_some_and(|vector| vector.covers(dot)) && !is_kept())
         };
         let dots = self.history.dots[index_of(key)].iter();
         let dropped =
@@ -127,7 +127,7 @@ impl World {
 
     /// Checks that no garbage-collected version is live on any disk.
     pub(crate) fn check_the_dead(&self) -> CheckResult {
-        for (key, dead) in &self.dead_clocks {
+        for (key, dead) in &self.dead_vectors {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
                     let name = &self.processes[node].name;

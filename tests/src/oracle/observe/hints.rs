@@ -140,14 +140,14 @@ impl World {
                 continue;
             };
 
-            let clock = record.version_set.clock();
+            let vector = record.version_set.version_vector();
             // A node can hold a hint for itself only if it started on a copy of another node's data
             // directory.
             let covers = |other: usize| {
                 (other != node
-                    && self
-                        .record(other, key)
-                        .is_some_and(|record| record.version_set.clock().dominates(clock)))
+                    && self.record(other, key).is_some_and(|record| {
+                        record.version_set.version_vector().dominates(vector)
+                    }))
                     || self.excuses_copy(hints::PROMISE, other, key)
             };
             let meant = self.processes.iter().position(|p| p.id == owner);
@@ -189,8 +189,8 @@ impl World {
         self.hints_of(node, op.key).any(|bytes| {
             let record = format::decode(key, &bytes).ok();
             record.is_some_and(|record| {
-                let clock = record.version_set.clock();
-                op.dots.iter().any(|&dot| clock.covers(dot))
+                let vector = record.version_set.version_vector();
+                op.dots.iter().any(|&dot| vector.covers(dot))
             })
         })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::model::versions::Clock;
+use quorate_core::model::versions::VersionVector;
 use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
@@ -35,7 +35,7 @@ impl World {
         let owners: Vec<_> = keys
             .map(|key| (self.owners_in(old, key), self.owners_in(&config.ring, key)))
             .collect();
-        let mut held: BTreeMap<(usize, u32), Option<Clock>> = BTreeMap::new();
+        let mut held: BTreeMap<(usize, u32), Option<VersionVector>> = BTreeMap::new();
         for (number, op) in (0_u32..).zip(&self.history.ops) {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < began);
             let index = OpIndex(number);
@@ -46,12 +46,12 @@ impl World {
                 continue;
             }
             for &node in after.iter().filter(|node| !before.contains(node)) {
-                let clock = held.entry((node, op.key)).or_insert_with(|| {
+                let vector = held.entry((node, op.key)).or_insert_with(|| {
                     let record = self.record(node, op.key)?;
-                    Some(record.version_set.clock().clone())
+                    Some(record.version_set.version_vector().clone())
                 });
-                let covers = |clock: &Clock| op.dots.iter().any(|&dot| clock.covers(dot));
-                if clock.as_ref().is_some_and(covers) || self.covers(node, index) {
+                let covers = |vector: &VersionVector| op.dots.iter().any(|&dot| vector.covers(dot));
+                if vector.as_ref().is_some_and(covers) || self.covers(node, index) {
                     continue;
                 }
                 let harmed = |node: &usize| self.excuses_copy(moved::PROMISE, *node, op.key);

@@ -1,4 +1,4 @@
-//! Candidates of garbage collection: keys whose tombstones or old clock entries may be deleted.
+//! Candidates of garbage collection: keys whose tombstones or old version vector entries may be deleted.
 //!
 //! The table of due work supplies them, and waits while the queue is full. Candidates are grouped by slot,
 //! since one GC round covers one slot.

@@ -30,8 +30,8 @@ pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     Some(touched_at_ms) <= cutoff_ms(cx)
 }
 
-/// True if a record has a value, and enough obsolete clock entries to be worth a round.
-pub(crate) fn has_long_clock(limits: &Limits, state: &VersionSet) -> bool {
+/// True if a record has a value, and enough obsolete version vector entries to be worth a round.
+pub(crate) fn has_long_vector(limits: &Limits, state: &VersionSet) -> bool {
     limits.closed_epochs_min <= state.closed_epochs().len() && !state.is_all_tombstones()
 }
 
@@ -56,8 +56,8 @@ pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Opti
             let base = counter.propose(&directories, cutoff_ms(cx)?)?;
             Some((counter.part(&base)?, Goal::Fold(Box::new(base))))
         }
-        Compaction::PruneClock => {
-            has_long_clock(cx.limits, state).then(|| (digest(state), Goal::Compact))
+        Compaction::PruneVector => {
+            has_long_vector(cx.limits, state).then(|| (digest(state), Goal::Compact))
         }
     }
 }

@@ -1,7 +1,9 @@
-//! The owner's side of a handoff: merges a page of records in one synced write, and returns a receipt.
+//! The receiving side of a handoff: merges a page of records, syncs them to disk in one write, and
+//! returns a receipt.
 //!
-//! Where the page has only a hash, the owner's record with that hash stands in for the sender's. It passes
-//! the same checks, and is synced too. No receipt crosses a change of the cluster configuration.
+//! The sender may include a record's hash instead of its contents. If the local record has that hash,
+//! it is checked and synced as though it had been received. A receipt is valid only under the cluster
+//! configuration in which the handoff started.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use crate::{
         Class, Message, RpcId, Verdict,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord, Receipt},
     },
-    model::versions::Clock,
+    model::versions::VersionVector,
     replica::{Caller, Done, Held, Job, Merge, OpHandle, Refusal},
     runtime::{
         context::Cx,
@@ -53,7 +55,7 @@ pub(crate) fn begin(
         holder,
         id,
         records: page.records,
-        verdicts: vec![(Verdict::Durable, Clock::new()); count],
+        verdicts: vec![(Verdict::Durable, VersionVector::new()); count],
         is_merging: false,
         open_jobs: 0,
         stale_slots: BTreeSet::new(),
@@ -76,7 +78,7 @@ struct ReceiveOp {
     id: RpcId,
     records: Vec<HandoffRecord>,
     /// The receipt. A verdict stays `Durable` unless something fails, so it holds only once no job is open.
-    verdicts: Vec<(Verdict, Clock)>,
+    verdicts: Vec<(Verdict, VersionVector)>,
     /// False while the records that came as hashes are read.
     is_merging: bool,
     open_jobs: usize,
@@ -120,7 +122,7 @@ impl ReceiveOp {
 
     fn refuse_all(&mut self, limit: Limit) {
         self.verdicts
-            .fill((Verdict::Overloaded(limit), Clock::new()));
+            .fill((Verdict::Overloaded(limit), VersionVector::new()));
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>) {
@@ -141,7 +143,8 @@ impl ReceiveOp {
                     let caller = Caller::Item(self.handle, number);
                     let job = Job::MergeSynced(Merge::of(decoded, record, sent.gc_epoch));
                     cx.submit_for(caller, &sent.key, job);
-                    // The receipt must carry the clock that the merge stores, not the one that was sent.
+                    // The receipt must carry the version vector that the merge stores, not the one that
+                    // was sent.
                     cx.submit_for(caller, &sent.key, Job::ReadLatest);
                     self.open_jobs += 2;
                 }
@@ -152,10 +155,10 @@ impl ReceiveOp {
     fn on_job_done(&mut self, cx: &mut Cx<'_>, number: usize, done: Done) {
         self.open_jobs -= 1;
         let sent = &mut self.records[number];
-        let (verdict, clock) = &mut self.verdicts[number];
+        let (verdict, vector) = &mut self.verdicts[number];
         let refusal = match done {
             Done::Read(Held::Present(stored)) if self.is_merging => {
-                return clock.clone_from(stored.record.version_set.clock());
+                return vector.clone_from(stored.record.version_set.version_vector());
             }
             Done::Read(Held::Present(stored))
                 if sent.hash == Some(record_hash(cx.cluster, &sent.key, &stored.bytes)) =>

@@ -55,7 +55,7 @@ fn answer(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<Verdict
     let written = put(None, &mut minter(9), 9, &[], Some("value"));
     let verdicts = verdicts
         .into_iter()
-        .map(|verdict| (verdict, written.clock().clone()))
+        .map(|verdict| (verdict, written.version_vector().clone()))
         .collect();
     let reply = Receipt {
         verdicts,

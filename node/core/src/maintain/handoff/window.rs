@@ -1,8 +1,9 @@
-//! Congestion control for handoffs: a page halves after backpressure, and grows slowly otherwise.
+//! Congestion control for handoffs: halves the page size on backpressure, and otherwise increases it
+//! gradually.
 //!
-//! A record is handed off only if all its recipients take it. Of a page that overflows their queues, each
-//! may take a different part, so hardly any record succeeds. Waiting does not help: the same page would
-//! overflow them again. It has to shrink.
+//! A record's handoff succeeds only if all recipients accept it. When a page overflows their queues,
+//! each recipient may accept a different subset, so that almost no record succeeds. Retrying the same
+//! page later would overflow the queues again, which is why the page must shrink.
 
 use crate::{
     effect::notice::HandoffOutcome, message::handoff::HANDOFF_RECORDS_MAX, model::limits::Limits,

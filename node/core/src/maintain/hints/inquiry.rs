@@ -1,4 +1,4 @@
-//! Tracks peers' requests for all hints of one key. The `receive` module answers them.
+//! The state of a peer's pending request for all hints of one key. `receive` sends the response.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Handles hint messages: stores hints for other nodes, and tells peers which hints this node keeps.
+//! Handles requests from peers to store a hint on this node, or to look up the hints that it holds.
 
 use quorate_ring::NodeId;
 use quorate_wire::{Limit, frame::ANSWER_BYTES_MAX};

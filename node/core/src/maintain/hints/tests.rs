@@ -20,7 +20,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Clock,
+            VersionVector,
             tests::sample::{minter, put},
         },
     },
@@ -49,8 +49,8 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
     (fixture, owner)
 }
 
-/// Waits until the node sends the hint, answers with receipts for `clock`, and returns the receivers.
-fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
+/// Waits until the node sends the hint, answers with receipts for `vector`, and returns the receivers.
+fn deliver(fixture: &mut Fixture, vector: &VersionVector) -> Vec<NodeId> {
     let mut attempts = (0..1_000).map(|_| {
         fixture.pass(10);
         fixture.handoffs()
@@ -58,15 +58,15 @@ fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
     let delivered = attempts.find(|sent| !sent.is_empty());
     let delivered = delivered.expect("a hint is due within seconds");
     for &(to, id) in &delivered {
-        fixture.receipt(to, id, Verdict::Durable, clock);
+        fixture.receipt(to, id, Verdict::Durable, vector);
     }
     delivered.into_iter().map(|(to, _)| to).collect()
 }
 
-/// The clock of the hint that [`hint_holder`] has.
-fn clock() -> Clock {
+/// The version vector of the hint that [`hint_holder`] has.
+fn vector() -> VersionVector {
     let kept = put(None, &mut minter(9), 9, &[], Some("kept"));
-    kept.clock().clone()
+    kept.version_vector().clone()
 }
 
 fn held(fixture: &Fixture) -> usize {
@@ -83,7 +83,7 @@ fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     assert_eq!(held(&fixture), 1);
-    let to = deliver(&mut fixture, &clock());
+    let to = deliver(&mut fixture, &vector());
     assert_eq!(to, [owner]);
     assert_eq!(held(&fixture), 0);
 }
@@ -96,7 +96,7 @@ fn a_node_that_has_left_is_not_empty_before_it_has_delivered_its_hints() {
     fixture.pass(5_000);
     assert!(!fixture.node.view().progress_of_moves().clean);
     fixture.handoffs();
-    deliver(&mut fixture, &clock());
+    deliver(&mut fixture, &vector());
     fixture.pass(5_000);
     assert!(fixture.node.view().progress_of_moves().clean);
 }
@@ -105,7 +105,7 @@ fn a_node_that_has_left_is_not_empty_before_it_has_delivered_its_hints() {
 fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, _) = hint_holder(&key);
-    deliver(&mut fixture, &Clock::new());
+    deliver(&mut fixture, &VersionVector::new());
     assert_eq!(held(&fixture), 1, "it is delivered again");
 }
 
@@ -141,7 +141,7 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, Message::Hint { id: RpcId(2), body });
-    fixture.receipt(to, id, Verdict::Durable, &clock());
+    fixture.receipt(to, id, Verdict::Durable, &vector());
     assert_eq!(held(&fixture), 1, "its owner lacks the newer version");
 }
 
@@ -177,7 +177,7 @@ fn hints_are_delivered_after_a_restart_without_any_traffic() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.restart();
-    assert_eq!(deliver(&mut fixture, &clock()), [owner]);
+    assert_eq!(deliver(&mut fixture, &vector()), [owner]);
     assert_eq!(held(&fixture), 0);
 }
 
@@ -204,10 +204,10 @@ fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
     assert_eq!(to, expected.into_iter().collect());
     let (last, id) = sent.pop_last().expect("there are three");
     for (to, id) in sent {
-        fixture.receipt(to, id, Verdict::Durable, &clock());
+        fixture.receipt(to, id, Verdict::Durable, &vector());
     }
     assert_eq!(held(&fixture), 1, "one owner may lack it");
-    fixture.receipt(last, id, Verdict::Durable, &clock());
+    fixture.receipt(last, id, Verdict::Durable, &vector());
     assert_eq!(held(&fixture), 0);
 }
 
@@ -244,7 +244,7 @@ fn the_owner_confirms_what_it_has_on_disk() {
     fixture.release_disk();
     assert_eq!(
         receipts(&mut fixture),
-        [(node(2), (Verdict::Durable, clock()))]
+        [(node(2), (Verdict::Durable, vector()))]
     );
 }
 

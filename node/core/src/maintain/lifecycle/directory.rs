@@ -323,8 +323,8 @@ impl Comparison {
     }
 }
 
-/// True if the live record `replica` contains every version of the quarantined record, and its clock
-/// covers the quarantined record's clock.
+/// True if the live record `replica` contains every version of the quarantined record, and its version vector
+/// covers the quarantined record's version vector.
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool {
     let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
         let (_, record) = quarantine::unwrap(value)?;

@@ -211,7 +211,8 @@ impl Cleanup {
             let Some(key) = RecordKey::parse(&store_key) else {
                 continue;
             };
-            // A node that has left is switched off once it is clean, so it waits for `sync::drops` too.
+            // A node that has left is switched off once it is clean, so it waits for
+            // `anti_entropy::drops` too.
             self.must_repeat |= has_left && cx.cluster.catalogue.is_dropped(key.bucket);
             if is_unowned(cx, &key) {
                 let reached = millionths_below(key.token);
@@ -298,7 +299,7 @@ fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
     Some(cursor.max(RecordKey::first(*partitions.tokens(next).start()).store_key()))
 }
 
-/// True if the key has other owners. `sync::drops` removes the records of dropped buckets.
+/// True if the key has other owners. `anti_entropy::drops` removes the records of dropped buckets.
 fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.is_owned_here(key)
 }

@@ -306,7 +306,7 @@ impl RingChange {
     }
 
     /// True if `node` is outside the ring, and has reported that it holds no records or hints.
-    pub(crate) fn has_left_empty(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(crate) fn is_departed_and_drained(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         !is_ring_member(&cx.cluster.config, node) && self.empty_outside.contains(&node)
     }
 

@@ -450,7 +450,7 @@ impl RingChange {
         let mut nodes = config.concerned();
         // Leave out a node that has left the ring and reported that it holds no data: it may be
         // switched off, and nothing waits for it.
-        nodes.retain(|node| reports.contains_key(node) || !self.has_left_empty(cx, *node));
+        nodes.retain(|node| reports.contains_key(node) || !self.is_departed_and_drained(cx, *node));
         // Nor does anything wait for a node that is down, and takes no part in the change.
         nodes.retain(|node| cx.cluster.is_up(*node) || self.participants.contains(node));
         let rows = nodes.into_iter().map(|node| {

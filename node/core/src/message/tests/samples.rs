@@ -13,6 +13,7 @@ use quorate_wire::{
 
 use crate::{
     message::{
+        anti_entropy::*,
         feed::*,
         fetch::{Fetch, Fetched},
         gc::*,
@@ -23,13 +24,12 @@ use crate::{
         range::*,
         ring::*,
         strong::*,
-        sync::*,
         *,
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Actor, Clock, Dot, Stamp,
+            Actor, Dot, Stamp, VersionVector,
             counter::{Base, End},
             strong::Round,
         },
@@ -73,7 +73,7 @@ pub(super) fn samples() -> Vec<Message> {
         heartbeats,
         hint(),
         handoff(),
-        anti_entropy::sync(),
+        anti_entropy::messages(),
         maintenance(),
         ring(),
         gc(),
@@ -561,11 +561,11 @@ fn handoff() -> Vec<Message> {
     };
     let uuid = NodeUuid::new(0xabcd);
     let actor = Actor { uuid, epoch: 3 };
-    let mut clock = Clock::new();
-    clock.insert(Dot { actor, n: 5 });
+    let mut vector = VersionVector::new();
+    vector.insert(Dot { actor, n: 5 });
     let verdict = Verdict::Durable;
     let reply = Receipt {
-        verdicts: vec![(verdict, clock)],
+        verdicts: vec![(verdict, vector)],
         share: 250,
     };
     let epoch = RingEpoch::new(1);

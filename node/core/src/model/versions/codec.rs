@@ -1,4 +1,4 @@
-//! The compact encoding of clocks and numbers, shared by records and contexts.
+//! The compact encoding of version vectors and numbers, shared by records and contexts.
 //!
 //! Numbers are little-endian base-128 varints in their shortest form, and sets are strictly
 //! ascending. So equal content has equal bytes, and a reader refuses everything else. It never
@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use quorate_ring::NodeUuid;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::{clock::Clock, dot::Actor};
+use super::{dot::Actor, version_vector::VersionVector};
 
 /// Decoding error: the bytes are not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +38,10 @@ pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
     put_varint(out, u64::try_from(count).expect("counts fit 64 bits"));
 }
 
-/// Appends a clock to `out`, grouped by node UUID: the UUID, then its delta-encoded epochs, each with
-/// its counter.
-pub(crate) fn put_clock(out: &mut BytesMut, clock: &Clock) {
-    let groups = || clock.entries().chunk_by(|a, b| a.0.uuid == b.0.uuid);
+/// Appends a version vector to `out`, grouped by node UUID: the UUID, then its delta-encoded epochs, each
+/// with its counter.
+pub(crate) fn put_version_vector(out: &mut BytesMut, vector: &VersionVector) {
+    let groups = || vector.entries().chunk_by(|a, b| a.0.uuid == b.0.uuid);
     put_count(out, groups().count());
     for group in groups() {
         out.put_u128(group[0].0.uuid.get());
@@ -55,27 +55,27 @@ pub(crate) fn put_clock(out: &mut BytesMut, clock: &Clock) {
     }
 }
 
-/// Serializes a clock for messages between nodes, as a byte string in the compact encoding.
-impl Serialize for Clock {
+/// Serializes a version vector for messages between nodes, as a byte string in the compact encoding.
+impl Serialize for VersionVector {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut out = BytesMut::with_capacity(clock_bytes(self));
-        put_clock(&mut out, self);
+        let mut out = BytesMut::with_capacity(vector_bytes(self));
+        put_version_vector(&mut out, self);
         serializer.serialize_bytes(&out)
     }
 }
 
-impl<'de> Deserialize<'de> for Clock {
+impl<'de> Deserialize<'de> for VersionVector {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut reader = Reader::new(Deserialize::deserialize(deserializer)?);
-        let clock = reader.clock();
-        let clock = clock.and_then(|clock| reader.expect_end().map(|()| clock));
+        let vector = reader.version_vector();
+        let vector = vector.and_then(|vector| reader.expect_end().map(|()| vector));
         clock.map_err(|Malformed| D::Error::custom("a malformed clock"))
     }
 }
 
-/// Returns the approximate encoded size of a clock, in bytes.
-pub(crate) fn clock_bytes(clock: &Clock) -> usize {
-    2 + clock.len() * (16 + 1 + 3 + 3)
+/// Returns the approximate encoded size of a version vector, in bytes.
+pub(crate) fn vector_bytes(vector: &VersionVector) -> usize {
+    2 + vector.len() * (16 + 1 + 3 + 3)
 }
 
 /// Reads values from the front of a slice.
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
         fits.then_some(count).ok_or(Malformed)
     }
 
-    pub(crate) fn clock(&mut self) -> Result<Clock, Malformed> {
+    pub(crate) fn version_vector(&mut self) -> Result<VersionVector, Malformed> {
         let groups = self.count(19)?;
         let mut entries = Vec::with_capacity(groups * 2);
         for _ in 0..groups {
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
                 entries.push((Actor { uuid, epoch }, self.varint()?));
             }
         }
-        // Refuse a clock that lists one node UUID in two groups: then either its actors are out of
+        // Refuse a version vector that lists one node UUID in two groups: then either its actors are out of
         // order, or there are fewer distinct UUIDs than groups.
         let split = entries
             .windows(2)
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
         if split + 1 != groups.max(1) {
             return Err(Malformed);
         }
-        Clock::from_sorted(entries).ok_or(Malformed)
+        VersionVector::from_sorted(entries).ok_or(Malformed)
     }
 
     /// Returns the number of bytes that have not been read.

@@ -3,7 +3,7 @@
 //!
 //! A forged context could delete versions that its author never saw. So a context carries a keyed
 //! BLAKE3 hash over the cluster, the bucket, the key and its content. It is opaque but not secret:
-//! its clock contains node UUIDs and counters, and of values only hashes.
+//! its version vector contains node UUIDs and counters, and of values only hashes.
 //!
 //! Not decided here: where the cluster's secret comes from, and how it is rotated.
 
@@ -13,7 +13,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    clock::Clock,
     codec::{self, Malformed, Reader},
     dot::OpId,
     mode::{
@@ -21,6 +20,7 @@ use super::{
         document::hashes::FieldHashes,
     },
     stamp::Stamp,
+    version_vector::VersionVector,
 };
 use crate::model::key::RecordKey;
 
@@ -39,7 +39,7 @@ const OP_BYTES: usize = 24;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
     /// Covers every version that the writer was shown.
-    pub clock: Clock,
+    pub vector: VersionVector,
     /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
     pub seen: Vec<OpId>,
     /// In last-write-wins buckets: the highest timestamp that the writer was shown.
@@ -49,7 +49,7 @@ pub struct Context {
     /// In document buckets: the hashes of the fields that the writer was shown.
     pub fields: FieldHashes,
     /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
-    /// values expire without a change of the clock.
+    /// values expire without a change of the version vector.
     pub shown: u32,
 }
 
@@ -70,12 +70,12 @@ pub enum BadContext {
 impl Context {
     /// Makes a context. Sorts the operation ids in `seen`, and keeps at most [`SEEN_MAX`] of them.
     #[must_use]
-    pub fn new(clock: Clock, mut seen: Vec<OpId>) -> Self {
+    pub fn new(vector: VersionVector, mut seen: Vec<OpId>) -> Self {
         seen.sort_unstable();
         seen.dedup();
         seen.truncate(SEEN_MAX);
         Self {
-            clock,
+            vector,
             seen,
             ..Self::default()
         }
@@ -90,7 +90,7 @@ impl Context {
     /// True if the writer had read nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.clock.is_empty() && self.seen.is_empty()
+        self.vector.is_empty() && self.seen.is_empty()
     }
 }
 
@@ -123,13 +123,13 @@ impl ContextKey {
     /// Encodes a context and adds its MAC. The result is the opaque bytes that a client receives.
     #[must_use]
     pub fn seal(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
-        let clock_bytes = codec::clock_bytes(&context.clock);
-        let bytes = 1 + 8 + clock_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
+        let vector_bytes = codec::vector_bytes(&context.vector);
+        let bytes = 1 + 8 + vector_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT);
         out.put_u32_le(short_hash(&key.key, 0));
         out.put_u32_le(context.shown);
-        codec::put_clock(&mut out, &context.clock);
+        codec::put_version_vector(&mut out, &context.vector);
         codec::put_count(&mut out, context.seen.len());
         for op in &context.seen {
             out.put_u64_le(op.principal);
@@ -212,7 +212,7 @@ pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
 fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     reader.array::<4>()?;
     let shown = u32::from_le_bytes(reader.array()?);
-    let clock = reader.clock()?;
+    let vector = reader.version_vector()?;
     let count = reader.count(OP_BYTES)?;
     let mut seen = Vec::with_capacity(count);
     for _ in 0..count {
@@ -221,20 +221,20 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
             id: u128::from_le_bytes(reader.array()?),
         });
     }
-    // The clock and the number of bytes that are left tell the optional last part: a document's hashes, a
-    // timestamp, or a counter's state.
-    let has_fields = reader.remaining() > 8 && !clock.has_synthetic_actor();
+    // The version vector and the number of bytes that are left tell the optional last part: a document's
+    // hashes, a timestamp, or a counter's state.
+    let has_fields = reader.remaining() > 8 && !vector.has_synthetic_actor();
     let fields = has_fields
         .then(|| FieldHashes::read(&mut reader))
         .transpose()?;
     let (stamp, counter) = match reader.remaining() {
         0 => (None, None),
         8 => (Some(Stamp::new(u64::from_le_bytes(reader.array()?))), None),
-        _ => (None, Some(Box::new(read_counter(&mut reader, &clock)?))),
+        _ => (None, Some(Box::new(read_counter(&mut reader, &vector)?))),
     };
     reader.expect_end()?;
     Ok(Context {
-        clock,
+        vector,
         seen,
         stamp,
         counter,
@@ -243,7 +243,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     })
 }
 
-fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malformed> {
+fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<Seen, Malformed> {
     let mut round = || {
         let epoch = u64::from_le_bytes(reader.array()?);
         let number = u64::from_le_bytes(reader.array()?);
@@ -251,8 +251,8 @@ fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malforme
     };
     let voted = round()?;
     let base = round()?;
-    // The first entry of the clock belongs to the base.
-    let shards = clock.iter().skip(1).map(|(actor, n)| {
+    // The first entry of the version vector belongs to the base.
+    let shards = vector.iter().skip(1).map(|(actor, n)| {
         let total = reader.signed()?;
         Ok((actor, Tally { n, total }))
     });

@@ -1,8 +1,9 @@
-//! Hashes the part of a key's state that must be equal at all owners: its versions and its clock.
+//! Hashes the part of a key's state that must be equal at all owners: its versions and its version vector.
 //!
 //! Remembered operation ids are left out, because each replica forgets them at its own time. A
 //! version counts with its dot, and with whether it still has a value. That is enough: a dot names
-//! only one version, a renewal raises the clock, and each replica removes expired values at its own time.
+//! only one version, a renewal raises the version vector, and each replica removes expired values at its
+//! own time.
 
 use std::borrow::Borrow;
 
@@ -12,10 +13,10 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::{codec, version_set::VersionSet};
 
-/// Hashes versions and clock. Equal states have equal digests.
+/// Hashes versions and version vector. Equal states have equal digests.
 pub(crate) fn digest(version_set: &VersionSet) -> u128 {
     let mut out = BytesMut::with_capacity(256);
-    codec::put_clock(&mut out, version_set.clock());
+    codec::put_version_vector(&mut out, version_set.version_vector());
     for (dot, sibling) in version_set.siblings() {
         out.put_u128_le(dot.actor.uuid.get());
         out.put_u64_le(dot.actor.epoch);

@@ -22,7 +22,8 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// True for an entry of a clock that belongs to no node. A mode that computes its clock adds one.
+    /// True for an entry of a version vector that belongs to no node. A mode that computes its version
+    /// vector adds one.
     pub(crate) fn is_synthetic(self) -> bool {
         self.uuid == NodeUuid::ANY
     }

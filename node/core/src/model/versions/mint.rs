@@ -11,12 +11,12 @@ use quorate_ring::NodeUuid;
 use quorate_wire::ContentType;
 
 use super::{
-    clock::Clock,
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
     rules::{self, Rule},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
+    version_vector::VersionVector,
 };
 
 /// How many actor epochs a node reserves with one durable write. Each new key uses one.
@@ -47,7 +47,7 @@ impl Minter {
     ///
     /// # Panics
     ///
-    /// If `lease_start` is zero, which means *no epoch* in a clock.
+    /// If `lease_start` is zero, which means *no epoch* in a version vector.
     #[must_use]
     pub fn new(uuid: NodeUuid, lease_start: u64, lease_end: u64) -> Self {
         assert!(lease_start > 0, "epoch zero means none");
@@ -112,18 +112,19 @@ impl Minter {
         self.lease_end = lease_end;
     }
 
-    /// Returns the actor under which this node writes to a key with this clock, and why it is a new one.
+    /// Returns the actor under which this node writes to a key with this version vector, and why it is a
+    /// new one.
     ///
     /// # Errors
     ///
     /// If a new actor is needed, and the durable lease is used up.
     pub fn actor(
         &mut self,
-        clock: Option<&Clock>,
+        vector: Option<&VersionVector>,
     ) -> Result<(Actor, Option<Rule>), LeaseExhausted> {
-        let rule = rules::coordinating(self.uuid, self.boot_epoch, clock, &Clock::new());
-        let dot = match clock.filter(|_| rule.is_none()) {
-            Some(clock) => next_dot(clock, self.uuid),
+        let rule = rules::coordinating(self.uuid, self.boot_epoch, vector, &VersionVector::new());
+        let dot = match vector.filter(|_| rule.is_none()) {
+            Some(vector) => next_dot(vector, self.uuid),
             None => self.mint_with_new_actor()?,
         };
         Ok((dot.actor, rule))
@@ -208,8 +209,13 @@ pub fn coordinate(
     minter: &mut Minter,
     write: VersionWrite,
 ) -> Coordinated {
-    let clock = local.map(VersionSet::clock);
-    let rule = rules::coordinating(minter.uuid, minter.boot_epoch, clock, &write.context.clock);
+    let vector = local.map(VersionSet::version_vector);
+    let rule = rules::coordinating(
+        minter.uuid,
+        minter.boot_epoch,
+        vector,
+        &write.context.vector,
+    );
     coordinate_under(rule, local, minter, write)
 }
 
@@ -243,7 +249,7 @@ pub fn coordinate_under(
     let mut version_set = local.cloned().unwrap_or_default();
     let stamp = write.stamp_over(&version_set);
     version_set.discard_seen_versions(&write.context, write.written_at_ms, write.now_ms);
-    let dot = fresh.unwrap_or_else(|| next_dot(version_set.clock(), minter.uuid));
+    let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), minter.uuid));
     let sibling = Sibling {
         value: write.value,
         content_type: write.content_type,
@@ -265,10 +271,10 @@ pub fn coordinate_under(
     }
 }
 
-/// Returns the next dot of the node's current actor. The clock must cover all dots that this actor has
-/// minted.
-fn next_dot(clock: &Clock, uuid: NodeUuid) -> Dot {
-    let (epoch, n) = clock.highest(uuid);
+/// Returns the next dot of the node's current actor. The version vector must cover all dots that this
+/// actor has minted.
+fn next_dot(vector: &VersionVector, uuid: NodeUuid) -> Dot {
+    let (epoch, n) = vector.highest(uuid);
     let actor = Actor { uuid, epoch };
     Dot { actor, n: n + 1 }
 }
@@ -310,8 +316,8 @@ pub fn receive(
     incoming: VersionSet,
     minter: &mut Minter,
 ) -> Result<Received, ReceiveError> {
-    let clock = local.map(VersionSet::clock);
-    let rule = rules::receiving(minter.uuid, clock, incoming.clock());
+    let vector = local.map(VersionSet::version_vector);
+    let rule = rules::receiving(minter.uuid, vector, incoming.version_vector());
     receive_under(rule, local, incoming, minter)
 }
 
@@ -324,7 +330,8 @@ pub fn receive(
 ///
 /// # Panics
 ///
-/// If the merge has lowered the clock, so that replaced versions could come back. No input causes that.
+/// If the merge has lowered the version vector, so that replaced versions could come back. No input
+/// causes that.
 pub fn receive_under(
     rule: Option<Rule>,
     local: Option<&VersionSet>,
@@ -334,27 +341,29 @@ pub fn receive_under(
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
     let as_sent = match local {
-        Some(local) => !version_set.sync(local)?,
+        Some(local) => !version_set.merge(local)?,
         None => true,
     };
-    // A higher ballot replaces the clock of a strong key, and a fold shortens that of a counter.
+    // A higher ballot replaces the version vector of a strong key, and a fold shortens that of a counter.
     if let Some(local) = local
         && version_set.ballot().is_none()
-        && !version_set.rules().computes_clock()
+        && !version_set.rules().computes_vector()
     {
         assert!(
-            version_set.clock().dominates(local.clock()),
-            "a merge never lowers a clock"
+            version_set
+                .version_vector()
+                .dominates(local.version_vector()),
+            "a merge never lowers a version vector"
         );
     }
     let mut changed = match local {
         Some(local) => version_set != *local,
-        None => !version_set.clock().is_empty(),
+        None => !version_set.version_vector().is_empty(),
     };
     if rule.is_some() {
-        // Take the new actor now: add its first dot to the clock, without a version. This node's next write
-        // to the key continues under that actor.
-        version_set.add_actor_to_clock(minter.mint_with_new_actor()?);
+        // Take the new actor now: add its first dot to the version vector, without a version. This node's
+        // next write to the key continues under that actor.
+        version_set.add_actor_to_vector(minter.mint_with_new_actor()?);
         changed = true;
     }
     Ok(Received {

@@ -32,10 +32,10 @@ pub(crate) use self::interface::{
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
-    clock::Clock,
     dot::{Actor, Dot},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, ModeState, VersionSet},
+    version_vector::VersionVector,
 };
 
 /// Returns the rules of a bucket's mode.
@@ -109,13 +109,13 @@ impl VersionSet {
     /// # Errors
     ///
     /// If one dot names two different versions. Then nothing has changed.
-    pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+    pub fn merge(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
         match self.whichever_has_mode(other).mode {
-            ModeState::Siblings => self.sync_siblings(other),
-            ModeState::Lww { .. } => self.sync_lww(other),
-            ModeState::Counter(_) => Ok(self.sync_counter(other)),
-            ModeState::Document(_) => Ok(self.sync_document(other)),
-            ModeState::Strong { .. } => Ok(self.sync_strong(other)),
+            ModeState::Siblings => self.merge_siblings(other),
+            ModeState::Lww { .. } => self.merge_lww(other),
+            ModeState::Counter(_) => Ok(self.merge_counter(other)),
+            ModeState::Document(_) => Ok(self.merge_document(other)),
+            ModeState::Strong { .. } => Ok(self.merge_strong(other)),
         }
     }
 
@@ -123,7 +123,7 @@ impl VersionSet {
     /// Returns false if `local` does not include `base`; the outline must then be dropped. A whole state has
     /// an empty base, and needs nothing.
     #[must_use]
-    pub fn complete(&mut self, base: &Clock, local: Option<&Self>) -> bool {
+    pub fn complete(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
         if base.is_empty() {
             return true;
         }
@@ -149,8 +149,8 @@ impl VersionSet {
         }
     }
 
-    /// Adds the first dot of an actor to the clock without adding a version.
-    pub(super) fn add_actor_to_clock(&mut self, dot: Dot) {
+    /// Adds the first dot of an actor to the version vector without adding a version.
+    pub(super) fn add_actor_to_vector(&mut self, dot: Dot) {
         match self.mode {
             ModeState::Siblings
             | ModeState::Lww { .. }
@@ -158,18 +158,18 @@ impl VersionSet {
             | ModeState::Document(_) => {}
             ModeState::Counter(_) => self.open_shard(dot.actor),
         }
-        self.clock.insert(dot);
+        self.vector.insert(dot);
     }
 
-    /// Returns the actors whose clock entries garbage collection may drop: they have no live version,
-    /// and their node has moved on to a newer actor. Dropping them is safe if all owners hold this same
-    /// state, and no older state can reach the owners any more.
+    /// Returns the actors whose version vector entries garbage collection may drop: they have no live
+    /// version, and their node has moved on to a newer actor. Dropping them is safe if all owners hold
+    /// this same state, and no older state can reach the owners any more.
     #[must_use]
     pub fn closed_epochs(&self) -> Vec<Actor> {
         let is_live = |actor: &Actor| self.rules().has_dot(self, &|dot| dot.actor == *actor);
         match self.rules().compaction() {
-            Compaction::PruneClock => self
-                .clock
+            Compaction::PruneVector => self
+                .vector
                 .retired_actors()
                 .filter(|actor| !is_live(actor))
                 .collect(),

@@ -7,11 +7,11 @@
 //! write.
 //!
 //! The functions take what is known of the node *itself*: the highest (epoch, counter) among its
-//! own actors in a clock, or (0, 0) if there is none.
+//! own actors in a version vector, or (0, 0) if there is none.
 
 use quorate_ring::NodeUuid;
 
-use super::clock::Clock;
+use super::version_vector::VersionVector;
 
 /// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,7 +22,7 @@ pub enum Rule {
     /// The key is absent or unreadable here. The node may have held it before.
     Absent = 1,
     /// The key is present, but its local state may lack writes that this node has coordinated: the
-    /// client's context shows later ones, or the local clock shows none.
+    /// client's context shows later ones, or the local version vector shows none.
     LostWrites = 2,
     /// Another replica's state has writes that this node coordinated, but that its own state lacks.
     Received = 3,
@@ -37,12 +37,13 @@ pub fn restart(local: (u64, u64), boot_epoch: u64) -> bool {
 
 /// True if this node has no readable state of the key, and so needs a new actor.
 #[must_use]
-pub fn absent(local: Option<&Clock>) -> bool {
+pub fn absent(local: Option<&VersionVector>) -> bool {
     local.is_none()
 }
 
-/// True if this node may have lost its own writes to the key: the local clock has no dot of this node, or the
-/// writer's context has a later one. Each argument is this node's highest (epoch, counter) there.
+/// True if this node may have lost its own writes to the key: the local version vector has no dot of this
+/// node, or the writer's context has a later one. Each argument is this node's highest (epoch, counter)
+/// there.
 #[must_use]
 pub fn amnesia(local: (u64, u64), context: (u64, u64)) -> bool {
     local.0 == 0 || local < context
@@ -61,13 +62,13 @@ pub fn received(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
 pub fn coordinating(
     uuid: NodeUuid,
     boot_epoch: u64,
-    local: Option<&Clock>,
-    context: &Clock,
+    local: Option<&VersionVector>,
+    context: &VersionVector,
 ) -> Option<Rule> {
-    let Some(clock) = local else {
+    let Some(vector) = local else {
         return absent(local).then_some(Rule::Absent);
     };
-    let ours = clock.highest(uuid);
+    let ours = vector.highest(uuid);
     if restart(ours, boot_epoch) {
         Some(Rule::Restart)
     } else if amnesia(ours, context.highest(uuid)) {
@@ -79,8 +80,12 @@ pub fn coordinating(
 
 /// Returns `Rule::Received` if node `uuid` must take a new actor to merge `incoming` into `local`.
 #[must_use]
-pub fn receiving(uuid: NodeUuid, local: Option<&Clock>, incoming: &Clock) -> Option<Rule> {
-    let ours = local.map(|clock| clock.highest(uuid));
+pub fn receiving(
+    uuid: NodeUuid,
+    local: Option<&VersionVector>,
+    incoming: &VersionVector,
+) -> Option<Rule> {
+    let ours = local.map(|vector| vector.highest(uuid));
     received(ours, incoming.highest(uuid)).then_some(Rule::Received)
 }
 

@@ -1,8 +1,8 @@
 //! The dotted causal version set: everything that one replica knows of one key.
 //!
-//! A version set holds the live versions by dot, one clock over everything seen, and the ids of recently
-//! superseded operations. [`VersionSet::sync`] is commutative, associative and idempotent as long as
-//! no operation id is forgotten.
+//! A version set holds the live versions by dot, one version vector over everything seen, and the ids of
+//! recently superseded operations. [`VersionSet::merge`] is commutative, associative and idempotent as
+//! long as no operation id is forgotten.
 //!
 //! Operation ids are a second causal context. The same request may have been coordinated twice,
 //! under two dots; a write that replaces one of these versions also replaces the other. An id
@@ -25,11 +25,11 @@ pub use self::recent::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS
 
 pub(crate) use self::recent::RecentOps;
 use super::{
-    clock::Clock,
     context::Context,
     dot::{Dot, OpId, short_hash},
     mode::{counter::state::Counter, document::state::Document, strong::state::Strong},
     stamp::Stamp,
+    version_vector::VersionVector,
     writers::{DatedOp, WRITER_KEPT_MS},
 };
 
@@ -100,8 +100,8 @@ pub enum ModeState {
         /// The last-write-wins timestamp of the only version.
         stamp: Stamp,
     },
-    /// A strongly consistent (Paxos) key. There is exactly one version, and the clock covers only its
-    /// dot. Operation ids are kept in `state`, so the version set's `recent` list is empty.
+    /// A strongly consistent (Paxos) key. There is exactly one version, and the version vector covers
+    /// only its dot. Operation ids are kept in `state`, so the version set's `recent` list is empty.
     Strong {
         /// The number of the Paxos round that proposed this state. This number and the version's dot
         /// together form the state's ballot.
@@ -109,7 +109,8 @@ pub enum ModeState {
         /// The key's version number, and the outcomes of its recent operations.
         state: Box<Strong>,
     },
-    /// An integer whose increments add up. The only version, and the clock, are derived from this state.
+    /// An integer whose increments add up. The only version, and the version vector, are derived from
+    /// this state.
     Counter(Box<Counter>),
     /// A JSON object that merges field by field. The only version is derived from this state, and `recent`
     /// lists all recent operations, superseded or not.
@@ -119,9 +120,9 @@ pub enum ModeState {
 /// All that one replica knows of one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionSet {
-    /// The key's versions, strictly ascending by dot. `clock` covers every one of these dots.
+    /// The key's versions, strictly ascending by dot. `vector` covers every one of these dots.
     pub(super) siblings: Vec<(Dot, Sibling)>,
-    pub(super) clock: Clock,
+    pub(super) vector: VersionVector,
     /// The recent write operations whose versions were superseded, kept to recognise retries. None of
     /// them has a live version.
     pub(super) recent: RecentOps,
@@ -131,8 +132,8 @@ pub struct VersionSet {
 /// What a write has added to a state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
-    /// The clock of the state before the write.
-    pub base: Clock,
+    /// The version vector of the state before the write.
+    pub base: VersionVector,
     /// The state after the write, with empty values where `base` covers the version, and with only the
     /// new operation ids. It must be [completed](VersionSet::complete) before it is merged.
     pub outline: VersionSet,
@@ -149,16 +150,16 @@ impl VersionSet {
     pub(crate) fn from_parts(
         mode: ModeState,
         siblings: Vec<(Dot, Sibling)>,
-        clock: Clock,
+        vector: VersionVector,
         recent: RecentOps,
     ) -> Option<Self> {
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings
             .iter()
-            .all(|(dot, live)| dot.n > 0 && clock.covers(*dot) && !recent.holds(live.op.hash()));
+            .all(|(dot, live)| dot.n > 0 && vector.covers(*dot) && !recent.holds(live.op.hash()));
         let version_set = Self {
             siblings,
-            clock,
+            vector,
             recent,
             mode,
         };
@@ -209,10 +210,11 @@ impl VersionSet {
         self.expires_at_ms().is_some()
     }
 
-    /// Returns the clock, which covers all versions that this state has seen: live and superseded ones.
+    /// Returns the version vector, which covers all versions that this state has seen: live and
+    /// superseded ones.
     #[must_use]
-    pub const fn clock(&self) -> &Clock {
-        &self.clock
+    pub const fn version_vector(&self) -> &VersionVector {
+        &self.vector
     }
 
     /// Returns the operations whose versions were superseded recently.
@@ -255,19 +257,19 @@ impl VersionSet {
 
     /// Returns the context for a response that lists every version of this version set.
     ///
-    /// The context contains the whole clock, which also covers versions that were superseded
+    /// The context contains the whole version vector, which also covers versions that were superseded
     /// earlier and are not listed. That is safe. A covered version is missing from the list for one
     /// of two reasons: a chain of later writes replaced it, each having seen the one before, or it
     /// was a duplicate of a listed version's request. The end of every such chain is in the list.
     /// So a write that replaces the listed versions replaces nothing else that is live.
     ///
     /// A live version that this state has never seen is not covered: its dot (a, n) is above the
-    /// clock's entry for a. For an actor mints its dots one after the other, each from a state that
+    /// version vector's entry for a. For an actor mints its dots one after the other, each from a state that
     /// holds the earlier ones, and [`super::rules`] end the actor when that can no longer be
     /// proved.
     ///
     /// So a context must be taken from the same version set as the list, and the list must be
-    /// complete. The clock of a later state would cover versions that the client was never shown.
+    /// complete. The version vector of a later state would cover versions that the client was never shown.
     /// The same goes for the context of a write joined with its new dot. A hidden version (expired,
     /// or a tombstone beside values) counts as shown: its absence from the list is the information.
     #[must_use]
@@ -315,7 +317,7 @@ impl VersionSet {
     pub fn with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
         let mut other = digest.clone();
         if other.rules().computes_version() {
-            other.sync(self)?;
+            other.merge(self)?;
             return Ok(Some(other));
         }
         if self.lacks_renewed_value(digest) {
@@ -330,12 +332,12 @@ impl VersionSet {
                 // the digest too.
                 Some((_, ours)) if ours.value.is_none() => {}
                 Some((_, ours)) => sibling.value.clone_from(&ours.value),
-                None if self.clock.covers(*dot) => {}
+                None if self.vector.covers(*dot) => {}
                 None => return Ok(None),
             }
         }
         let mut merged = self.clone();
-        merged.sync(&other)?;
+        merged.merge(&other)?;
         // In last-write-wins mode, a version from the digest may win by its timestamp. So check that we
         // have the value of every version in the merged state.
         let has = |dot: &Dot| self.siblings.iter().any(|(held, _)| held == dot);
@@ -354,8 +356,9 @@ impl VersionSet {
         self.rules().holds_all_of(self, other)
     }
 
-    /// True if a replica that reports the clock `merged` after merging this state has kept all of it.
-    pub(crate) fn is_confirmed_by(&self, merged: &Clock) -> bool {
+    /// True if a replica that reports the version vector `merged` after merging this state has kept all
+    /// of it.
+    pub(crate) fn is_confirmed_by(&self, merged: &VersionVector) -> bool {
         self.rules().is_confirmed_by(self, merged)
     }
 
@@ -376,21 +379,21 @@ impl VersionSet {
         found.ok()
     }
 
-    /// Merges clocks and operation ids, after `sync_versions` has decided which versions stay. A merge ends
-    /// with [`sync_forgotten_ops`](Self::sync_forgotten_ops).
-    pub(super) fn sync_causal(
+    /// Merges version vectors and operation ids, after `merge_versions` has decided which versions stay.
+    /// A merge ends with [`merge_forgotten_ops`](Self::merge_forgotten_ops).
+    pub(super) fn merge_causal(
         &mut self,
         other: &Self,
-        sync_versions: impl FnOnce(&mut Self, &Self, &mut Superseded) -> bool,
+        merge_versions: impl FnOnce(&mut Self, &Self, &mut Superseded) -> bool,
     ) -> Result<bool, EqualDotsDiffer> {
         if let Some(dot) = self.find_conflicting_dot(other) {
             return Err(EqualDotsDiffer { dot });
         }
-        // Merge versions before clocks and ids: whether a version stays depends on each side's unmerged
-        // clock and operation ids.
+        // Merge versions before version vectors and ids: whether a version stays depends on each side's
+        // unmerged version vector and operation ids.
         let mut gone = Superseded::new();
-        let mut changed = sync_versions(self, other, &mut gone);
-        changed |= self.clock.join(&other.clock);
+        let mut changed = merge_versions(self, other, &mut gone);
+        changed |= self.vector.join(&other.vector);
         changed |= self.recent.merge(&other.recent);
         for known in gone {
             // Remember the discarded version's operation as superseded, unless it still has a live
@@ -403,7 +406,7 @@ impl VersionSet {
     }
 
     /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
-    pub(super) fn sync_forgotten_ops(&mut self, other: &Self) -> bool {
+    pub(super) fn merge_forgotten_ops(&mut self, other: &Self) -> bool {
         let horizon_ms = self.forgotten_ms().max(other.forgotten_ms());
         let changed = self.forgotten_ms() < horizon_ms;
         self.recent.forgotten_ms = horizon_ms;
@@ -420,12 +423,12 @@ impl VersionSet {
         self.rules().expires_at_ms(self)
     }
 
-    /// Returns a copy whose clock lacks the entries of retired actors, as listed by
+    /// Returns a copy whose version vector lacks the entries of retired actors, as listed by
     /// [`closed_epochs`](Self::closed_epochs).
     #[must_use]
     pub fn compacted(&self) -> Self {
         Self {
-            clock: self.clock.without(&self.closed_epochs()),
+            vector: self.vector.without(&self.closed_epochs()),
             ..self.clone()
         }
     }
@@ -455,7 +458,7 @@ impl VersionSet {
 
     /// Removes the values that expired at or before `before_ms`. Returns true if there were any.
     ///
-    /// The version keeps its dot and loses only its value, so no dot is minted and the clock does
+    /// The version keeps its dot and loses only its value, so no dot is minted and the version vector does
     /// not change. Each replica does this independently, and all reach the same state: if one
     /// replica has the value and another does not, the merge removes it.
     pub(super) fn expire_values(&mut self, before_ms: u64) -> bool {
@@ -492,7 +495,7 @@ impl VersionSet {
         self.recent.forget_expired(now_ms);
         let at_ms = self.recent.replacement_time_ms(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
-            context.clock.covers(*dot) || context.seen.contains(&sibling.op)
+            context.vector.covers(*dot) || context.seen.contains(&sibling.op)
         };
         let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
         for (_, gone) in replaced {
@@ -507,7 +510,7 @@ impl VersionSet {
                 at_ms,
             });
         }
-        self.clock.join(&context.clock);
+        self.vector.join(&context.vector);
         self.recent.forget_oldest(now_ms);
     }
 

@@ -106,7 +106,7 @@ impl ExplainOp {
                         holder: cx.cluster.name(holder),
                         owner: cx.cluster.name(*owner),
                         versions: client_versions(Some(&record.version_set)),
-                        clock: clock_entries(Some(&record.version_set)),
+                        clock: vector_entries(Some(&record.version_set)),
                     });
                 }
             }
@@ -149,7 +149,7 @@ fn describe_copy(
         node: cx.cluster.name(node),
         state: if suspect { CopyState::Suspect } else { state },
         versions: client_versions(version_set),
-        clock: clock_entries(version_set),
+        clock: vector_entries(version_set),
         agreement: record.and_then(|record| paxos_report(cx, record)),
     }
 }
@@ -189,8 +189,10 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
         .collect()
 }
 
-fn clock_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
-    let clock = version_set.into_iter().flat_map(|c| c.clock().iter());
-    let clock = clock.filter(|(actor, _)| !actor.is_synthetic());
-    clock.map(|(actor, n)| (actor.to_string(), n)).collect()
+fn vector_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
+    let vector = version_set
+        .into_iter()
+        .flat_map(|c| c.version_vector().iter());
+    let vector = vector.filter(|(actor, _)| !actor.is_synthetic());
+    vector.map(|(actor, n)| (actor.to_string(), n)).collect()
 }

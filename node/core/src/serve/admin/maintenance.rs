@@ -20,9 +20,9 @@ use self::verify::VerifyOp;
 use crate::{
     cluster::hybrid_clock::unknown_time_error,
     message::{
+        anti_entropy::AskRoots,
         call::{AskTop, Call, CountHints},
         maintenance::{AskCompaction, AskScrub, AskSlow, Discard, Drain, QUARANTINE_ITEMS_MAX},
-        sync::AskRoots,
     },
     runtime::{
         context::{Cx, Origin},

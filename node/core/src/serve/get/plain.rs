@@ -1,13 +1,18 @@
-//! The coordinator's side of a get: decides which replicas are asked, and when the answer is safe.
+//! Coordinates a quorum read (Dynamo, section 4.5).
 //!
-//! The coordinator asks as many replicas as the quorum needs: itself first, slow ones last. It asks
-//! another replica when one is slow (`hedge`), has a damaged record, or may have forgotten the key.
-//! Then it merges the records. Only one replica sends large values in full (`digest`). In a sloppy
-//! bucket, other nodes stand in for replicas that do not answer (`fallback`).
+//! 1. The coordinator requests the record from just enough replicas to reach the read quorum, R. It
+//!    prefers its own copy and tries slow replicas last. Only one replica is asked to include large
+//!    values (`digest`).
+//! 2. If a replica is slow (`hedge`), has a corrupt record or may have lost the key, the coordinator
+//!    contacts an additional replica. With a sloppy quorum, fallback nodes can substitute for
+//!    unavailable replicas (`fallback`).
+//! 3. Once enough responses count towards the quorum (`answers`), the coordinator merges them. Version
+//!    vectors distinguish superseded versions from concurrent ones.
+//! 4. Stale replicas receive the merged record (`repair`).
 //!
-//! If the answers differ, the replicas that are behind are repaired. A majority read repairs enough
-//! of them *before* it answers, so that no later majority read returns older data. Other reads
-//! repair in the background. A repair is always a merge.
+//! A majority read delays its response until enough replicas have been repaired, so that a later
+//! majority read cannot return older data. Other reads respond immediately and repair in the
+//! background.
 
 mod answers;
 mod call;
@@ -36,7 +41,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
-        versions::{Actor, Clock, VersionSet},
+        versions::{Actor, VersionSet, VersionVector},
     },
     replica::{DamageId, Done, Held, Job, OpHandle, Stored},
     runtime::{
@@ -55,7 +60,7 @@ pub(crate) enum ReadFor {
         origin: Origin,
 
         /// The versions that the client's session has seen. The answer must include them.
-        seen: Clock,
+        seen: VersionVector,
         /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
         /// states. Empty for all other reads.
         notifiers: Nodes,
@@ -218,7 +223,7 @@ impl ReadOp {
         let lacking = self.quorum.lacking(reaches);
         self.fallbacks.clear();
         if lacking > 0 {
-            let mut fallbacks = self.fallbacks_in_reach(cx);
+            let mut fallbacks = self.reachable_fallbacks(cx);
             fallbacks.truncate(lacking);
             if !self.rules.sloppy
                 || !self
@@ -262,7 +267,7 @@ impl ReadOp {
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
     fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
-        self.fallbacks = self.fallbacks_in_reach(cx);
+        self.fallbacks = self.reachable_fallbacks(cx);
         self.fallbacks.retain(|node| *node != cx.cluster.me);
         for node in self.fallbacks.clone() {
             self.ask(cx, node, true);
@@ -397,7 +402,7 @@ impl ReadOp {
         answers.filter_map(|(node, answer)| Some((node, answer.copy()?)))
     }
 
-    /// Returns the versions and clocks of those copies.
+    /// Returns the versions and version vectors of those copies.
     fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
         self.copies().filter_map(|(_, copy)| copy.version_set())
     }
@@ -457,7 +462,7 @@ impl ReadOp {
     }
 
     /// Returns the versions of the key that the client's session has already seen.
-    const fn session_clock(&self) -> Option<&Clock> {
+    const fn session_vector(&self) -> Option<&VersionVector> {
         match &self.reader {
             ReadFor::Client { seen, .. } => Some(seen),
             ReadFor::Inner(_) | ReadFor::Recovery => None,
@@ -469,16 +474,16 @@ impl ReadOp {
     /// Returns None if the read can go on.
     ///
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
-    /// its tombstone was collected; or the missing clock entries were compacted or folded away.
+    /// its tombstone was collected; or the missing version vector entries were compacted or folded away.
     fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self
-            .session_clock()
+            .session_vector()
             .filter(|seen| !seen.is_empty())?
             .clone();
-        let mut found = Clock::new();
+        let mut found = VersionVector::new();
         let mut is_folded = false;
         for outline in self.fetched_version_sets() {
-            found.join(outline.clock());
+            found.join(outline.version_vector());
             is_folded |= outline.rules().may_have_dropped_nodes();
         }
         if found.dominates(&seen) {
@@ -547,7 +552,7 @@ impl ReadOp {
         }
         if self.answers_still_needed(cx) == 0 {
             // A quorum has answered, but lacks versions that the client has seen, or has sent only digests.
-            if self.session_clock().is_some_and(|seen| !seen.is_empty()) {
+            if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
                 return self.fail_behind_session(cx);
             }
             let key = &self.record_key;
@@ -714,7 +719,7 @@ fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64
         siblings: live
             .map(|(dot, sibling)| to_full_version(&state, dot, sibling, true))
             .collect(),
-        context: (!state.clock().is_empty()).then(seal),
+        context: (!state.version_vector().is_empty()).then(seal),
         ..GetReply::default()
     }
 }

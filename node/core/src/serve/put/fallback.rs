@@ -1,10 +1,15 @@
-//! Sloppy quorums: decides which nodes store hints in place of replicas that are down or silent.
+//! Sloppy quorums for writes: chooses fallback nodes for unavailable replicas (Dynamo, section 4.6).
 //!
-//! A replica that is out of this node's reach gets a fallback at once. A silent replica gets a
-//! fallback after its time limit, if the quorum still needs it, and so does one whose disk is full or
-//! not registered. A replica that is only overloaded never gets a fallback. Each fallback replaces only one
-//! replica at a time, and counts when it has the hint on disk. Towards W, each replica counts once, whether
-//! it has the write itself or a fallback holds a hint for it. Towards PW, only replicas count.
+//! A fallback stores the write as a *hint*, which `maintain::hints` later delivers to the intended
+//! replica.
+//!
+//! The coordinator assigns a fallback immediately if it knows that a replica is unreachable. If a
+//! replica times out, or its disk is full or not registered, a fallback is assigned if the quorum still
+//! needs one. Overload alone never causes a replica to be replaced.
+//!
+//! A fallback substitutes for one replica at a time, and counts once the hint is on its disk. A replica
+//! and its fallback together contribute at most one acknowledgement to W. Fallbacks never count towards
+//! the primary write quorum, PW.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +48,7 @@ pub(super) fn check_quorum_reachable(
     let voters: Nodes = quorum.voters().collect();
     let mut fallbacks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     if write.sloppy && !quorum.is_met(reaches) {
-        for node in cx.cluster.fallbacks_in_reach(&write.record_key, &voters) {
+        for node in cx.cluster.reachable_fallbacks(&write.record_key, &voters) {
             fallbacks
                 .entry(cx.cluster.site_of(node))
                 .or_default()
@@ -96,7 +101,7 @@ impl WriteOp {
     fn ask_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let fallbacks = cx
             .cluster
-            .fallbacks_in_reach(&self.write.record_key, &[owner]);
+            .reachable_fallbacks(&self.write.record_key, &[owner]);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);

@@ -1,14 +1,17 @@
-//! Forwards a write to a replica of its key, because only a replica can create its dot.
+//! Forwards a write to a node that can coordinate it.
 //!
-//! A replica that refuses for a reason of its own, such as a full disk, has not applied the write.
-//! So the next replica is asked at once. If a replica is silent for long, the next one is asked
-//! too, with the same operation id and marked as a retry. From then on, a refusal proves nothing,
-//! since the first replica may have executed the write. If no replica is left and the quorum is
-//! sloppy, the next node along the ring coordinates as a fallback, unless all replicas have
-//! answered.
+//! Creating a version requires the key's local record, so the forwarding node tries the key's replicas
+//! in turn. If a replica rejects the write for a local reason, such as a full disk, nothing was applied
+//! and the next replica is tried immediately.
 //!
-//! A fallback may reach replicas that the forwarding node does not. It asks them in the same way, and
-//! itself last. It asks no other fallback, so a write is passed on only once.
+//! If a replica does not respond in time, the write is also sent to the next replica, marked as a retry
+//! and with the same operation id. The unresponsive replica may have applied the write, so later
+//! rejections no longer prove that nothing was applied.
+//!
+//! With a sloppy quorum, the last resort is the next node on the ring, which coordinates as a fallback.
+//! It is not used if every replica has responded. The fallback may be able to reach replicas that the
+//! forwarding node cannot, so it tries them before coordinating the write itself. It never forwards to
+//! another fallback, which prevents loops.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -31,11 +34,12 @@ use crate::{
 };
 
 /// The pause before the next attempt, after a node has refused one because the rings differed.
-const AFTER_STALE: Duration = Duration::from_millis(5);
+const STALE_RING_DELAY: Duration = Duration::from_millis(5);
 /// How long a write waits for the next ring, after the last owner of the present one has given it up.
-const RING_WAIT: Duration = Duration::from_millis(500);
-/// A coordinator gets at most `1 / TURNS` of the remaining time before another one is asked.
-const TURNS: u32 = 5;
+const NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
+/// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
+/// asked.
+const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
 /// A proposer gets time for this many round trips between the sites of its key: it may lose a round or two.
 const PROPOSER_ROUND_TRIPS: u32 = 8;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
@@ -269,7 +273,7 @@ impl ForwardOp {
         {
             order.extend(
                 cx.cluster
-                    .fallbacks_in_reach(&self.coordinators.record_key, replicas),
+                    .reachable_fallbacks(&self.coordinators.record_key, replicas),
             );
             order.retain(|node| may(node));
         }
@@ -322,7 +326,7 @@ impl ForwardOp {
     /// been asked, the intervals grow.
     fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
-        let share = self.deadline.since(cx.now.mono) / TURNS;
+        let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
         if self.coordinators.are_proposers {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
             // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
@@ -396,7 +400,7 @@ impl ForwardOp {
             ReplyBody::Stale => {
                 // The node did not execute the write, because by its own ring it is not a replica of the key.
                 self.attempts.retain(|tried| *tried != attempt);
-                self.retry_at = cx.now.mono + AFTER_STALE;
+                self.retry_at = cx.now.mono + STALE_RING_DELAY;
             }
         }
         self.wait()
@@ -466,7 +470,7 @@ impl ForwardOp {
         }
         if matches!(response, Response::Error(_)) && self.may_have_newer_ring(cx, from) {
             self.deferred_response = Some(response);
-            self.retry_at = cx.now.mono + RING_WAIT;
+            self.retry_at = cx.now.mono + NEXT_RING_TIMEOUT;
             return self.wait();
         }
         cx.finish(self.origin, response)

@@ -1,11 +1,13 @@
-//! Sends a write's record to the owners in all sites, and counts their acknowledgements.
+//! Replicates a write to the key's owners in every site, and counts their acknowledgements.
 //!
-//! The record crosses to each other site once: one owner there passes it on, unchanged. Every owner answers
-//! the coordinator itself, and repeats go directly. A copy that the quorum does not need is sent once, and
-//! gets no fallback. If it is lost, anti-entropy brings it.
+//! To save bandwidth between sites, the coordinator sends the record to one owner in each remote site,
+//! which relays it unchanged to the other owners there. Acknowledgements and retransmissions bypass the
+//! relay. A remote copy that the quorum does not require is sent only once and has no fallback; if the
+//! message is lost, anti-entropy repairs that replica.
 //!
-//! This is no `Gather`. Each copy has timers of its own, a repetition may carry a newer record, and
-//! acknowledgements stay valid when the ring changes.
+//! Unlike most requests to several nodes, replication does not use `Gather`: each destination has its
+//! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
+//! ring changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,9 +29,9 @@ use crate::{
 };
 
 /// The first pause before the coordinator resends a record that a replica has refused. The pause
-/// doubles with each refusal, up to `AFTER_REFUSAL_MAX`.
-const AFTER_REFUSAL: Duration = Duration::from_millis(25);
-const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
+/// doubles with each refusal, up to `RESEND_BACKOFF_MAX`.
+const RESEND_BACKOFF_MIN: Duration = Duration::from_millis(25);
+const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
 
 impl WriteOp {
     /// Sends the record, or else its `delta`, to every owner that has not stored it yet.
@@ -98,7 +100,7 @@ impl WriteOp {
             sent,
             resend,
             fallback_at: self.write.sloppy.then_some(sent + wait.min(share)),
-            after_refusal: Resend::new(AFTER_REFUSAL).with_max_pause(AFTER_REFUSAL_MAX),
+            after_refusal: Resend::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
             limit: None,
         };
         self.waiting.insert(node, copy);
@@ -233,9 +235,11 @@ impl WriteOp {
         let is_in = dot.map_or_else(
             || {
                 version_set.knows(self.write.op).is_some()
-                    || version_set.clock().dominates(before.clock())
+                    || version_set
+                        .version_vector()
+                        .dominates(before.version_vector())
             },
-            |dot| version_set.clock().covers(dot),
+            |dot| version_set.version_vector().covers(dot),
         );
         if is_in {
             let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);

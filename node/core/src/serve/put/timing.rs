@@ -1,11 +1,15 @@
-//! Decides when a write was first sent, whether it may be a retry, and when its value expires.
+//! Determines when a write was first sent, whether it may be a retry, and when its value expires.
 //!
-//! A write's *date* is the cluster's time at its first attempt. A library learns that time from nodes, and
-//! puts it into the [operation id](quorate_wire::op_id). Any other write is dated by its first node. Only a
-//! date gives a timestamp or begins a ttl. The time in a UUID of version 7 comes from any clock, so it only
-//! shows that its own write is new.
+//! All attempts of a write should get the same timestamp and expiry. Both are therefore derived from
+//! the cluster time of the first attempt, which the code calls the write's *date*. Client libraries
+//! learn cluster time from the nodes and embed the date in the [operation id](quorate_wire::op_id). For
+//! other clients, the first node to receive the write assigns the date.
 //!
-//! A date in the future is refused. If it were lowered or ignored, the write's retry would look new.
+//! A version 7 UUID also contains a time, but from an untrusted clock. That time is used only to
+//! establish that the write is recent.
+//!
+//! Writes dated in the future are rejected. Clamping or ignoring the date would make a retry look like
+//! a new write.
 
 use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, WriteRequest};
 

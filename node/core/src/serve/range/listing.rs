@@ -287,7 +287,7 @@ impl ListingOp {
             match format::decode(&key, &row.record) {
                 Ok(record) => {
                     // A merge fails only if equal dots have different values, and rows have no values.
-                    let _ = merged.sync(&record.version_set);
+                    let _ = merged.merge(&record.version_set);
                     damaged.extend(record.suspect.then_some(*node));
                 }
                 Err(_) => damaged.push(*node),

@@ -269,7 +269,7 @@ impl ProposeOp {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, Voted::Promised(stored)) => {
                 self.votes.record(from, Vote::Granted);
-                newest.sync(&stored.record.version_set).ok();
+                newest.merge(&stored.record.version_set).ok();
             }
             (ProposalPhase::Accepting { ballot, .. }, Voted::Accepted(theirs))
                 if theirs.round == ballot.round && *ballot <= *theirs =>

@@ -93,7 +93,7 @@ impl RecoveryOp {
         }
         let mut newest = VersionSet::new();
         for (_, state) in self.promises.answers() {
-            newest.sync(state).ok();
+            newest.merge(state).ok();
         }
         let job = Job::Recover(self.damage, self.round, newest);
         cx.submit_for(Caller::Nobody, &self.record_key, job);

@@ -28,8 +28,8 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaSta
     ReplicaState::Present(record(&fixture.record_key(key), version_set.clone()))
 }
 
-/// Starts a read whose session has seen a clock entry that compaction has since removed from the
-/// key's clock. With `is_damaged`, the last replica's record is damaged.
+/// Starts a read whose session has seen a version vector entry that compaction has since removed from the
+/// key's version vector. With `is_damaged`, the last replica's record is damaged.
 fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let record_key = fixture.record_key("cart");

@@ -15,7 +15,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::{Clock, Stamp, VersionSet, digest, strong::Round},
+        versions::{Stamp, VersionSet, VersionVector, digest, strong::Round},
     },
     node::fixture::moving,
     storage::{RecordKey, Table, Write, format, scan::StoreRange},
@@ -501,7 +501,7 @@ fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
     fixture.adopt(&settled(&fixture.config(), &[2, 3, 4]));
     assert_eq!(fixture.table(Table::Objects).len(), 1);
     for (owner, id) in fixture.handoffs() {
-        fixture.receipt(owner, id, Verdict::Durable, &Clock::new());
+        fixture.receipt(owner, id, Verdict::Durable, &VersionVector::new());
     }
     assert_eq!(fixture.table(Table::Objects), []);
 }

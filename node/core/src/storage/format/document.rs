@@ -4,7 +4,7 @@
 //! document: time of the last delete | root field
 //! field:    name | 2 * entries + has children | entries | (count | children)?
 //! entry:    flags | source? | expiry? | text? | (count | hidden tags u64)?
-//! source:   index of the actor in the clock | distance below its counter | tag u64 | difference of dates
+//! source:   index of the actor in the vector | distance below its counter | tag u64 | difference of dates
 //! ```
 //!
 //! An entry leaves out its source and its expiry if they equal those of the entry before it.
@@ -14,7 +14,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use crate::model::{
     json::{DEPTH_MAX, FIELDS_MAX},
     versions::{
-        Clock, Dot,
+        Dot, VersionVector,
         codec::{self, Malformed, Reader},
         mode::document::{
             state::{Content, Document, Entry, Expiry, Field, Source, Tag},
@@ -39,9 +39,9 @@ pub(super) fn estimated_overhead(document: &Document) -> usize {
     Size::of(&document.root).fields * FIELD_OVERHEAD_BYTES
 }
 
-pub(super) fn put(out: &mut BytesMut, document: &Document, clock: &Clock) {
+pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVector) {
     codec::put_varint(out, document.deleted_at_ms);
-    let mut coder = Coder::new(clock);
+    let mut coder = Coder::new(vector);
     document.root.for_each_field(&mut |field| {
         put_text(out, &field.name);
         let has_children = !field.children.is_empty();
@@ -59,10 +59,10 @@ pub(super) fn put(out: &mut BytesMut, document: &Document, clock: &Clock) {
 pub(super) fn read(
     reader: &mut Reader<'_>,
     record: &Bytes,
-    clock: &Clock,
+    vector: &VersionVector,
 ) -> Result<Document, Malformed> {
     let deleted_at_ms = reader.varint()?;
-    let root = Coder::new(clock).read_field(reader, record, 0)?;
+    let root = Coder::new(vector).read_field(reader, record, 0)?;
     Ok(Document {
         root,
         deleted_at_ms,
@@ -79,17 +79,17 @@ fn read_text(reader: &mut Reader<'_>, record: &Bytes) -> Result<Bytes, Malformed
     Ok(record.slice_ref(reader.slice(length)?))
 }
 
-/// What the encoding of an entry refers to: the record's clock, and the entry before it.
+/// What the encoding of an entry refers to: the record's version vector, and the entry before it.
 struct Coder<'a> {
-    clock: &'a Clock,
+    vector: &'a VersionVector,
     source: Option<Source>,
     expiry: Expiry,
 }
 
 impl<'a> Coder<'a> {
-    const fn new(clock: &'a Clock) -> Self {
+    const fn new(vector: &'a VersionVector) -> Self {
         Self {
-            clock,
+            vector,
             source: None,
             expiry: Expiry::UNSET,
         }
@@ -123,11 +123,11 @@ impl<'a> Coder<'a> {
         if flags & HAS_SOURCE != 0 {
             let Source { dot, tag, date_ms } = entry.source;
             let index = self
-                .clock
+                .vector
                 .position(dot.actor)
-                .expect("a record's clock covers its fields");
+                .expect("a record's version vector covers its fields");
             codec::put_count(out, index);
-            codec::put_varint(out, self.clock.entries()[index].1 - dot.n);
+            codec::put_varint(out, self.vector.entries()[index].1 - dot.n);
             out.put_u64_le(tag.0);
             codec::put_signed(out, date_ms.wrapping_sub(previous_ms).cast_signed());
         }
@@ -218,7 +218,7 @@ impl<'a> Coder<'a> {
 
     fn read_source(&self, reader: &mut Reader<'_>) -> Result<Source, Malformed> {
         let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
-        let (actor, counter) = *self.clock.entries().get(index).ok_or(Malformed)?;
+        let (actor, counter) = *self.vector.entries().get(index).ok_or(Malformed)?;
         let n = counter
             .checked_sub(reader.varint()?)
             .filter(|n| *n > 0)

@@ -34,7 +34,7 @@ fn golden() -> Record {
     let mut other = Minter::new(sample::uuid(2), 300, 400);
     let second = sample::put(None, &mut other, 2, &[], None);
     let mut version_set = first.clone();
-    version_set.sync(&second).unwrap();
+    version_set.merge(&second).unwrap();
     let mut next = sample::write(3, Some("replaces hello"));
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);
@@ -205,17 +205,18 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
 
 #[test]
 fn other_shapes_of_the_same_content_are_refused() {
-    // The body of an empty record is three zeros: the counts of clock entries, versions and operations.
+    // The body of an empty record is three zeros: the counts of version vector entries, versions and
+    // operations.
     assert_eq!(decode(&KEY, &sealed(0, &[0, 0, 0])), Ok(Record::default()));
     let uuid = [7; 16];
-    let clock = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
+    let vector = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
     let malformed = Err(CorruptRecord::Malformed);
     for (body, why) in [
         (vec![0, 0, 0, 0], "trailing byte"),
         (vec![0x80, 0, 0, 0], "overlong count"),
-        (clock(&[0]), "a node without epochs"),
-        (clock(&[1, 5, 0]), "a counter of zero"),
-        (clock(&[2, 5, 1, 0, 1]), "one epoch twice"),
+        (vector(&[0]), "a node without epochs"),
+        (vector(&[1, 5, 0]), "a counter of zero"),
+        (vector(&[2, 5, 1, 0, 1]), "one epoch twice"),
         (
             [&[2][..], &uuid, &[1, 5, 1], &uuid, &[1, 6, 1], &[0, 0]].concat(),
             "split node",
@@ -227,7 +228,7 @@ fn other_shapes_of_the_same_content_are_refused() {
     ] {
         assert_eq!(decode(&KEY, &sealed(0, &body)), malformed, "{why}");
     }
-    assert!(decode(&KEY, &sealed(0, &clock(&[2, 5, 1, 1, 1]))).is_ok());
+    assert!(decode(&KEY, &sealed(0, &vector(&[2, 5, 1, 1, 1]))).is_ok());
     let one = [&[0, 0, 1, 9][..], &[3; 16], &[0]].concat();
     assert!(decode(&KEY, &sealed(0, &one)).is_ok());
 }

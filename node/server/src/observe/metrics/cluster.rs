@@ -16,7 +16,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 use quorate_client::tls::Expiry;
-use quorate_core::message::{ring::Progress, sync::PairReport};
+use quorate_core::message::{anti_entropy::PairReport, ring::Progress};
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 

@@ -1,7 +1,7 @@
 //! `quorate restore`: brings a backup into a cluster of any size.
 //!
-//! A repeated restore compares every key with the cluster again, because clients may have changed the keys that
-//! an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
+//! A repeated restore compares every key with the cluster again, because clients may have changed the
+//! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
 use std::{
     cell::RefCell,

@@ -9,7 +9,7 @@ use crate::{
         Verdict,
         range::{PageAnnex, RangeKind, ReadRange},
     },
-    model::{gc_epoch::GcEpoch, versions::Clock},
+    model::{gc_epoch::GcEpoch, versions::VersionVector},
     node::fixture::{
         member, moving,
         ranges::{SentRead, row, transfer_page},
@@ -237,9 +237,9 @@ fn a_message_from_a_later_configuration_waits_until_that_is_known() {
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
 
-fn clock(fixture: &Fixture, key: &str) -> Clock {
+fn vector(fixture: &Fixture, key: &str) -> VersionVector {
     let record = fixture.stored(key).expect("it is stored");
-    record.version_set.clock().clone()
+    record.version_set.version_vector().clone()
 }
 
 /// A node that has just ceased to own the key that it holds.
@@ -264,7 +264,7 @@ fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
     let (mut fixture, _) = former_owner();
     let (owner, id) = fixture.handoffs()[0];
     let verdict = Verdict::Overloaded(Limit::GcEpoch);
-    fixture.receipt(owner, id, verdict, &Clock::new());
+    fixture.receipt(owner, id, verdict, &VersionVector::new());
     fixture.pass(3_000);
     assert!(
         fixture.handoffs().iter().any(|(_, new)| *new != id),
@@ -275,15 +275,15 @@ fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
 #[test]
 fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
     let (mut fixture, key) = former_owner();
-    let clock = clock(&fixture, &key);
+    let vector = vector(&fixture, &key);
     let mut sent = fixture.handoffs();
     assert_eq!(sent.len(), 3);
     let last = sent.pop().expect("there are three");
     for (to, id) in sent {
-        fixture.receipt(to, id, Verdict::Durable, &clock);
+        fixture.receipt(to, id, Verdict::Durable, &vector);
     }
     assert!(fixture.stored(&key).is_some(), "one owner may lack it");
-    fixture.receipt(last.0, last.1, Verdict::Durable, &clock);
+    fixture.receipt(last.0, last.1, Verdict::Durable, &vector);
     assert!(fixture.stored(&key).is_none());
 }
 
@@ -293,9 +293,9 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
     fixture.node.shared.replica.forget_cached();
     fixture.holds_reads = true;
     fixture.hold_disk();
-    let clock = clock(&fixture, &key);
+    let vector = vector(&fixture, &key);
     for (to, id) in fixture.handoffs() {
-        fixture.receipt(to, id, Verdict::Durable, &clock);
+        fixture.receipt(to, id, Verdict::Durable, &vector);
     }
     // Only the read before the deletion hangs.
     assert_eq!(fixture.lose_held(), 1);

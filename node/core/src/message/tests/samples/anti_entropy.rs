@@ -2,12 +2,12 @@
 
 use super::*;
 
-pub(super) fn sync() -> Vec<Message> {
+pub(super) fn messages() -> Vec<Message> {
     let prefix = Prefix::new(8, 3).unwrap();
-    let mut clock = Clock::new();
+    let mut vector = VersionVector::new();
     let uuid = NodeUuid::new(7);
     let actor = Actor { uuid, epoch: 2 };
-    clock.insert(Dot { actor, n: 5 });
+    vector.insert(Dot { actor, n: 5 });
     let epoch = RingEpoch::FIRST;
     let entry = |holds| LeafKey {
         record_key: record_key(),
@@ -38,7 +38,7 @@ pub(super) fn sync() -> Vec<Message> {
         },
         TreeMessage::Leaves {
             entries: vec![
-                entry(RecordSummary::Record { clock, hash: 6 }),
+                entry(RecordSummary::Record { vector, hash: 6 }),
                 entry(RecordSummary::Unreadable),
             ],
             more: true,

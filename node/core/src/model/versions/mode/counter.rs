@@ -1,10 +1,10 @@
 //! Counters: integers that count on both sides of a network partition, count a retry once, and can be
 //! deleted. A write needs what its node remembers of earlier ones, so `replica::counter` applies it.
 //!
-//! The [`Counter`] is the whole state; version and clock are computed from it. So the rest of the node sees
-//! one version: the decimal value, or a tombstone. The dot of that version holds a hash of the whole state.
-//! Digests, Merkle trees and read repair compare dots, and thus notice duplicates and deletes too, which
-//! change without the clock.
+//! The [`Counter`] is the whole state; version and version vector are computed from it. So the rest of
+//! the node sees one version: the decimal value, or a tombstone. The dot of that version holds a hash of
+//! the whole state. Digests, Merkle trees and read repair compare dots, and thus notice duplicates and
+//! deletes too, which change without the version vector.
 //!
 //! The version expires with the counter's last window. Its value changes when an earlier window ends, so
 //! whoever shows it to a client takes it from [`VersionSet::at`].
@@ -31,10 +31,10 @@ use super::interface::{
     bucket_error, parse_amount, unsupported_update,
 };
 use crate::model::versions::{
-    clock::Clock,
     context::{Context, short_hash},
     dot::{Actor, Dot, OpId},
     version_set::{ModeState, RecentOps, Sibling, VersionSet},
+    version_vector::VersionVector,
     writers::DatedOp,
 };
 
@@ -117,7 +117,7 @@ impl RecordRules for Counter {
         true
     }
 
-    fn computes_clock(&self) -> bool {
+    fn computes_vector(&self) -> bool {
         true
     }
 
@@ -131,7 +131,7 @@ impl RecordRules for Counter {
 
     fn context(&self, set: &VersionSet) -> Context {
         Context {
-            clock: set.clock.clone(),
+            vector: set.vector.clone(),
             counter: Some(Box::new(self.seen())),
             ..Context::default()
         }
@@ -155,15 +155,15 @@ impl RecordRules for Counter {
     }
 
     fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
-        !set.clone().sync_counter(other)
+        !set.clone().merge_counter(other)
     }
 
     fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.includes(other)
     }
 
-    /// Takes the replica's word. Its clock rightly lacks the shards that it has folded.
-    fn is_confirmed_by(&self, _: &VersionSet, _: &Clock) -> bool {
+    /// Takes the replica's word. Its version vector rightly lacks the shards that it has folded.
+    fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 
@@ -180,8 +180,9 @@ impl VersionSet {
     /// Makes the state of a key in a counter bucket.
     #[must_use]
     pub fn of_counter(counter: Counter) -> Self {
-        // The base has an entry in the clock, under a UUID that no node has. So the clock is never empty,
-        // and a state whose shards were folded does not look older than one that still has them.
+        // The base has an entry in the version vector, under a UUID that no node has. So the version
+        // vector is never empty, and a state whose shards were folded does not look older than one that
+        // still has them.
         let round = counter.base.round;
         let actor = Actor {
             uuid: NodeUuid::ANY,
@@ -189,11 +190,11 @@ impl VersionSet {
         };
         let mut state = Self::new();
         let n = round.number.saturating_add(1);
-        state.clock.insert(Dot { actor, n });
+        state.vector.insert(Dot { actor, n });
         for (actor, shard) in &counter.shards {
             let actor = *actor;
             let n = shard.now.n;
-            state.clock.insert(Dot { actor, n });
+            state.vector.insert(Dot { actor, n });
         }
         let last_end = counter.windows().into_keys().next_back();
         let version = Sibling {
@@ -211,7 +212,7 @@ impl VersionSet {
         let n = counter.hash();
         Self {
             siblings: vec![(Dot { actor, n }, version)],
-            clock: state.clock,
+            vector: state.vector,
             recent: RecentOps::default(),
             mode: ModeState::Counter(Box::new(counter)),
         }
@@ -237,12 +238,12 @@ impl VersionSet {
         is_changed
     }
 
-    /// Computes the version and the clock of a decoded counter. `None` if the record had its own.
+    /// Computes the version and the version vector of a decoded counter. `None` if the record had its own.
     pub(super) fn finish_counter_decoding(self) -> Option<Self> {
         let ModeState::Counter(counter) = self.mode else {
             return None;
         };
-        let is_bare = self.clock.is_empty() && self.recent == RecentOps::default();
+        let is_bare = self.vector.is_empty() && self.recent == RecentOps::default();
         is_bare.then(|| Self::of_counter(*counter))
     }
 
@@ -251,7 +252,7 @@ impl VersionSet {
         self.change_counter(|counter| _ = counter.next_dot(actor));
     }
 
-    pub(super) fn sync_counter(&mut self, other: &Self) -> bool {
+    pub(super) fn merge_counter(&mut self, other: &Self) -> bool {
         let theirs = other.counter();
         theirs.is_some_and(|theirs| self.change_counter(|ours| ours.merge(theirs)))
     }

@@ -1,8 +1,8 @@
 //! Documents: JSON objects that merge field by field.
 //!
-//! Each field holds dotted values under the record's one clock, so a removed field needs no tombstone
-//! ("Delta State Replicated Data Types", Almeida, Shoker, Baquero). The rest of the node sees one computed
-//! version: the JSON text, or a tombstone. Its dot is a hash of the fields' dots.
+//! Each field holds dotted values under the record's one version vector, so a removed field needs no
+//! tombstone ("Delta State Replicated Data Types", Almeida, Shoker, Baquero). The rest of the node sees
+//! one computed version: the JSON text, or a tombstone. Its dot is a hash of the fields' dots.
 //!
 //! | module | has |
 //! |---|---|
@@ -38,10 +38,10 @@ use super::interface::{
 use crate::model::{
     json::{self, FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
     versions::{
-        clock::Clock,
         context::Context,
         dot::{Actor, Dot, OpId},
         version_set::{ModeState, Sibling, VersionSet},
+        version_vector::VersionVector,
     },
 };
 
@@ -146,7 +146,7 @@ impl RecordRules for Document {
 
     fn context(&self, set: &VersionSet) -> Context {
         Context {
-            clock: set.clock.clone(),
+            vector: set.vector.clone(),
             fields: View::of(self).hashes(),
             ..Context::default()
         }
@@ -159,7 +159,7 @@ impl RecordRules for Document {
     /// A delete leaves no dot, so this also compares what the writer was shown.
     fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
         let is_same = || !set.is_all_tombstones() && context.fields == View::of(self).hashes();
-        !self.has_dot(set, &|dot| !context.clock.covers(dot)) && (context.shown == 0 || is_same())
+        !self.has_dot(set, &|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
     }
 
     fn conflicts(&self) -> Conflicts {
@@ -282,7 +282,7 @@ impl VersionSet {
     /// Returns the tags of the writes that this state knows, ascending. Returns none if `other` cannot have
     /// an unknown copy of them, as is usual: one of the states has then seen all that the other has.
     fn tags_against(&self, other: &Self) -> Vec<Tag> {
-        if other.clock.dominates(&self.clock) || self.clock.dominates(&other.clock) {
+        if other.vector.dominates(&self.vector) || self.vector.dominates(&other.vector) {
             return Vec::new();
         }
         let mut tags: Vec<_> = self
@@ -298,31 +298,31 @@ impl VersionSet {
         tags
     }
 
-    pub(super) fn sync_document(&mut self, other: &Self) -> bool {
+    pub(super) fn merge_document(&mut self, other: &Self) -> bool {
         let mut changed = match other.document() {
-            Some(_) if self.clock.is_empty() => {
+            Some(_) if self.vector.is_empty() => {
                 self.clone_from(other);
                 return true;
             }
             Some(theirs) if self.mode != other.mode => self.merge_fields(other, theirs),
             Some(_) | None => false,
         };
-        changed |= self.clock.join(&other.clock);
+        changed |= self.vector.join(&other.vector);
         changed |= self.recent.merge(&other.recent);
-        changed |= self.sync_forgotten_ops(other);
+        changed |= self.merge_forgotten_ops(other);
         changed
     }
 
     fn merge_fields(&mut self, other: &Self, their_document: &Document) -> bool {
         let theirs = Knowledge {
-            clock: &other.clock,
+            vector: &other.vector,
             tags: other.tags_against(self),
         };
         let tags = self.tags_against(other);
         let mut changed = self.document().is_none();
         let mut document = self.take_document();
         let ours = Knowledge {
-            clock: &self.clock,
+            vector: &self.vector,
             tags,
         };
         let Document {
@@ -342,8 +342,11 @@ impl VersionSet {
 
     /// True if `local` can merge this delta, which has all fields but only the new operation id. An entry
     /// that the sender has not seen may be a copy, and only the whole list of ids tells that.
-    pub(super) fn is_document_delta_for(&self, base: &Clock, local: &Self) -> bool {
-        local.clock.dominates(base) && !local.rules().has_dot(local, &|dot| !self.clock.covers(dot))
+    pub(super) fn is_document_delta_for(&self, base: &VersionVector, local: &Self) -> bool {
+        local.vector.dominates(base)
+            && !local
+                .rules()
+                .has_dot(local, &|dot| !self.vector.covers(dot))
     }
 
     pub(super) fn expire_document(&mut self, before_ms: u64) -> bool {

@@ -10,10 +10,10 @@ use super::{
     document::edit::Edit,
 };
 use crate::model::versions::{
-    clock::Clock,
     context::{self, Context},
     dot::{Dot, OpId, short_hash},
     version_set::{Delta, Sibling, VersionSet},
+    version_vector::VersionVector,
     writers::DatedOp,
 };
 
@@ -159,8 +159,9 @@ pub(crate) enum FirstRead {
 /// How garbage collection shrinks a record that is not deleted.
 #[derive(Debug)]
 pub(crate) enum Compaction<'a> {
-    /// It drops the [closed epochs](VersionSet::closed_epochs) from the clock, while the key is idle.
-    PruneClock,
+    /// It drops the [closed epochs](VersionSet::closed_epochs) from the version vector, while the key is
+    /// idle.
+    PruneVector,
     /// It folds the old shards of this counter, which may be busy meanwhile.
     Fold(&'a Counter),
 }
@@ -176,8 +177,9 @@ pub(crate) trait RecordRules {
         false
     }
 
-    /// True if the clock is computed too. It may then shrink, and the record is never sent as a delta.
-    fn computes_clock(&self) -> bool {
+    /// True if the version vector is computed too. It may then shrink, and the record is never sent as a
+    /// delta.
+    fn computes_vector(&self) -> bool {
         false
     }
 
@@ -188,7 +190,7 @@ pub(crate) trait RecordRules {
 
     /// True if the key has not changed since `context` was read.
     fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
-        !self.has_dot(set, &|dot| !context.clock.covers(dot))
+        !self.has_dot(set, &|dot| !context.vector.covers(dot))
     }
 
     fn conflicts(&self) -> Conflicts {
@@ -222,7 +224,7 @@ pub(crate) trait RecordRules {
 
     fn context(&self, set: &VersionSet) -> Context {
         let seen = set.siblings().map(|(_, sibling)| sibling.op);
-        Context::new(set.clock.clone(), seen.collect()).with_stamp(set.stamp())
+        Context::new(set.vector.clone(), seen.collect()).with_stamp(set.stamp())
     }
 
     /// Hashes a value that a reader is shown. A client that waits for a change compares these hashes.
@@ -258,16 +260,16 @@ pub(crate) trait RecordRules {
 
     /// Here `self` may also belong to `other`, if `set` is empty.
     fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
-        set.clock.dominates(&other.clock)
+        set.vector.dominates(&other.vector)
     }
 
     fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
-        set.clock.dominates(&other.clock)
+        set.vector.dominates(&other.vector)
             && other.siblings().all(|(dot, _)| set.position(dot).is_some())
     }
 
-    fn is_confirmed_by(&self, set: &VersionSet, merged: &Clock) -> bool {
-        merged.dominates(&set.clock)
+    fn is_confirmed_by(&self, set: &VersionSet, merged: &VersionVector) -> bool {
+        merged.dominates(&set.vector)
     }
 
     /// Returns when the mode's state last changed, in unix milliseconds, if the versions do not tell.
@@ -276,10 +278,10 @@ pub(crate) trait RecordRules {
     }
 
     fn compaction(&self) -> Compaction<'_> {
-        Compaction::PruneClock
+        Compaction::PruneVector
     }
 
-    /// True if compaction may have dropped all actors of some node from the clock.
+    /// True if compaction may have dropped all actors of some node from the version vector.
     fn may_have_dropped_nodes(&self) -> bool {
         false
     }

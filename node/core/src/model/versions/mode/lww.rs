@@ -1,8 +1,9 @@
 //! The mode in which the last write wins: only the version with the highest (stamp, dot) is kept.
 //!
-//! Each write gets a timestamp (`Stamp`) above everything that it has seen. So if a state's clock covers
-//! a dot, the state's timestamp is at least that dot's. The state with the greater clock is therefore
-//! the later one in this mode too, and clocks never decide between concurrent writes.
+//! Each write gets a timestamp (`Stamp`) above everything that it has seen. So if a state's version
+//! vector covers a dot, the state's timestamp is at least that dot's. The state with the greater version
+//! vector is therefore the later one in this mode too, and version vectors never decide between
+//! concurrent writes.
 
 use std::{cmp::Ordering, mem};
 
@@ -112,7 +113,7 @@ impl VersionSet {
         stamp: Stamp,
     ) {
         let issued_ms = sibling.written_at_ms;
-        self.clock.insert(dot);
+        self.vector.insert(dot);
         let mut losers = vec![(dot, sibling)];
         if Some(rank_of(stamp, dot)) > self.rank() {
             self.mode = ModeState::Lww { stamp };
@@ -125,10 +126,10 @@ impl VersionSet {
         self.recent.forget_oldest(self.last_write_ms());
     }
 
-    pub(super) fn sync_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        let mut changed = self.sync_causal(other, Self::keep_latest)?;
+    pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        let mut changed = self.merge_causal(other, Self::keep_latest)?;
         changed |= self.drop_live_op_from_recent();
-        changed |= self.sync_forgotten_ops(other);
+        changed |= self.merge_forgotten_ops(other);
         Ok(changed)
     }
 

@@ -2,8 +2,8 @@
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
 //! contexts would therefore accumulate tombstones and expired values without end. These *dead* versions
-//! have no value to lose, so the coordinator drops them whenever it creates a version. The clock still
-//! covers them, so a merge drops them on the other replicas too.
+//! have no value to lose, so the coordinator drops them whenever it creates a version. The version vector
+//! still covers them, so a merge drops them on the other replicas too.
 
 pub(crate) mod renewal;
 
@@ -102,20 +102,20 @@ pub(super) fn check_siblings(
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
         return Ok(());
     };
-    let clock = &write.context.clock;
+    let vector = &write.context.vector;
     let mut count = 0;
     let mut held = 0;
     let mut replaced = 0;
     let mut replaced_bytes = 0;
     let mut members_counted = 0..members_max;
     for (dot, sibling) in local.live_values(write.now_ms) {
-        if sibling.is_set_member() && !clock.covers(dot) && members_counted.next().is_none() {
+        if sibling.is_set_member() && !vector.covers(dot) && members_counted.next().is_none() {
             continue;
         }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);
         count += 1;
         held += size;
-        if clock.covers(dot) {
+        if vector.covers(dot) {
             replaced += 1;
             replaced_bytes += size;
         }
@@ -138,14 +138,14 @@ impl VersionSet {
     /// Adds a version under a new dot, as a sibling of the existing versions.
     pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
-        self.clock.insert(dot);
+        self.vector.insert(dot);
         let index = self.siblings.partition_point(|(held, _)| *held < dot);
         self.siblings.insert(index, (dot, sibling));
     }
 
-    pub(super) fn sync_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        let mut changed = self.sync_causal(other, Self::keep_concurrent)?;
-        changed |= self.sync_forgotten_ops(other);
+    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        let mut changed = self.merge_causal(other, Self::keep_concurrent)?;
+        changed |= self.merge_forgotten_ops(other);
         Ok(changed)
     }
 
@@ -195,10 +195,10 @@ impl VersionSet {
         kept < before || added > 0 || expired || renewed
     }
 
-    /// True if this state has superseded the version: its clock covers `dot`, or it lists `op` as
+    /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
     fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
-        self.clock.covers(dot) || self.recent.holds(op.hash())
+        self.vector.covers(dot) || self.recent.holds(op.hash())
     }
 
     /// Records which operations a retried write has replaced, from the write's `context`. This state
@@ -214,12 +214,12 @@ impl VersionSet {
         issued_ms: u64,
         now_ms: u64,
     ) -> bool {
-        let Context { clock, seen, .. } = context;
+        let Context { vector, seen, .. } = context;
         let is_new = self.knows(op) == Some(0)
             && self.mode == ModeState::Siblings
             && seen.iter().any(|op| !self.recent.holds(op.hash()))
-            && self.clock.dominates(clock)
-            && self.siblings().all(|(dot, _)| !clock.covers(dot))
+            && self.vector.dominates(vector)
+            && self.siblings().all(|(dot, _)| !vector.covers(dot))
             && self.siblings().any(|(_, live)| !seen.contains(&live.op));
         if is_new {
             self.discard_seen_versions(context, issued_ms, now_ms);

@@ -23,11 +23,11 @@ use super::interface::{
 use crate::model::{
     json,
     versions::{
-        clock::Clock,
         context::Context,
         dot::{Dot, OpId},
         stamp::Stamp,
         version_set::{Delta, ModeState, RecentOps, Sibling, VersionSet},
+        version_vector::VersionVector,
     },
 };
 
@@ -107,8 +107,8 @@ impl RecordRules for Strong {
         self.ops.len() + self.writers.len()
     }
 
-    /// Takes the replica's word. If it has a greater ballot, its clock rightly names only that one.
-    fn is_confirmed_by(&self, _: &VersionSet, _: &Clock) -> bool {
+    /// Takes the replica's word. If it has a greater ballot, its version vector rightly names only that one.
+    fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 
@@ -131,7 +131,7 @@ impl RecordRules for Strong {
         let mut delta = set.delta(before, named, mode);
         // A proposal with so many operations that none of the older ones is left needs no base.
         if delta.outline == *set {
-            delta.base = Clock::new();
+            delta.base = VersionVector::new();
         }
         delta
     }
@@ -147,9 +147,9 @@ impl RecordRules for Strong {
 
 impl Strong {
     /// Rebuilds the state of a delta exactly. False unless `local` is the state that it was proposed on.
-    pub(super) fn rebuild_from_delta(&mut self, base: &Clock, local: &VersionSet) -> bool {
-        // The clock of a strong state is the dot of its ballot, and one ballot names one state.
-        let Some(before) = local.strong().filter(|_| local.clock == *base) else {
+    pub(super) fn rebuild_from_delta(&mut self, base: &VersionVector, local: &VersionSet) -> bool {
+        // The version vector of a strong state is the dot of its ballot, and one ballot names one state.
+        let Some(before) = local.strong().filter(|_| local.vector == *base) else {
             return false;
         };
         let proposed = mem::replace(&mut self.ops, before.ops.clone());
@@ -175,12 +175,12 @@ impl VersionSet {
         version_set
     }
 
-    /// Checks the invariant of a strong key: one version, a clock that covers only its dot, and an empty
-    /// `recent` list.
+    /// Checks the invariant of a strong key: one version, a version vector that covers only its dot, and
+    /// an empty `recent` list.
     pub(super) fn is_valid_strong_state(&self) -> bool {
         let dots = self.siblings().map(|(dot, _)| (dot.actor, dot.n));
         self.siblings.len() == 1
-            && self.clock.iter().eq(dots)
+            && self.vector.iter().eq(dots)
             && self.recent == RecentOps::default()
     }
 
@@ -216,7 +216,7 @@ impl VersionSet {
     /// Merges two states of a strong key: the one with the greater ballot replaces the other entirely.
     /// Their lists of recent operations are not merged, or a proposal that was never chosen would look
     /// as if it had taken effect. True if this version set changed.
-    pub(super) fn sync_strong(&mut self, other: &Self) -> bool {
+    pub(super) fn merge_strong(&mut self, other: &Self) -> bool {
         let newer = self.ballot() < other.ballot();
         if newer {
             *self = other.clone();

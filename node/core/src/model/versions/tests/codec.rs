@@ -1,13 +1,13 @@
-//! Tests that the decoder refuses malformed clocks and varints.
+//! Tests that the decoder refuses malformed version vectors and varints.
 
 use crate::model::versions::codec::{Malformed, Reader};
 
 #[test]
 fn the_epochs_of_a_directory_are_in_one_group() {
     let group = |uuid, epoch| [&[uuid; 16][..], &[1, epoch, 1]].concat();
-    let clock = |second| [vec![2], group(1, 1), group(second, 2)].concat();
-    assert!(Reader::new(&clock(2)).clock().is_ok());
-    assert_eq!(Reader::new(&clock(1)).clock(), Err(Malformed));
+    let vector = |second| [vec![2], group(1, 1), group(second, 2)].concat();
+    assert!(Reader::new(&vector(2)).version_vector().is_ok());
+    assert_eq!(Reader::new(&vector(1)).version_vector(), Err(Malformed));
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn secret() -> ContextKey {
 fn context() -> impl Strategy<Value = Context> {
     let op = (0..3_u64, any::<u128>()).prop_map(|(principal, id)| OpId { principal, id });
     let seen = prop::collection::vec(op, 0..6);
-    (sample::clock(), seen).prop_map(|(clock, seen)| Context::new(clock, seen))
+    (sample::version_vector(), seen).prop_map(|(vector, seen)| Context::new(vector, seen))
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_context_keeps_its_bytes_while_its_format_is_1() {
 #[test]
 fn a_context_names_a_bounded_number_of_operations() {
     let seen = (0..1_000).map(sample::op).collect();
-    let context = Context::new(crate::model::versions::Clock::new(), seen);
+    let context = Context::new(crate::model::versions::VersionVector::new(), seen);
     assert_eq!(context.seen.len(), SEEN_MAX);
 }
 

@@ -156,7 +156,7 @@ fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
     let value = put(None, &mut minter(1), 1, &[], Some("milk"));
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut minter(2), id, &[], None);
-        both.sync(&value).unwrap();
+        both.merge(&value).unwrap();
         let rest = both.without_dead_versions(NOW_MS, KEPT).unwrap();
         assert_eq!(rest.recent().count(), remembered);
     }

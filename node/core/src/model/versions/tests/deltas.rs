@@ -119,13 +119,14 @@ fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state()
     let mut b = minter(2);
     let first = put(None, &mut a, 1, &[], Some("x"));
     let replaced = put(Some(&first), &mut a, 2, &[&first], Some("y"));
-    // A retry of the first write, and a write whose context brings the clock of `replaced` without its ids.
+    // A retry of the first write, and a write whose context brings the version vector of `replaced`
+    // without its ids.
     let duplicate = put(None, &mut b, 1, &[], Some("x"));
     let mut local = put(Some(&duplicate), &mut b, 3, &[&replaced], Some("z"));
     let next = put(Some(&replaced), &mut a, 4, &[&replaced], Some("w"));
     let delta = next.since(&replaced, &[op(2), op(4)]);
-    assert!(local.clock().dominates(&delta.base));
+    assert!(local.version_vector().dominates(&delta.base));
     assert_eq!(merged(Some(&local), &delta), None);
-    local.sync(&next).expect("no dot is reused");
+    local.merge(&next).expect("no dot is reused");
     assert!(local.siblings().all(|(_, version)| version.op != op(1)));
 }

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::model::versions::{Stamp, VersionSet};
 
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.sync(b).expect("no dot is reused");
+    merged.merge(b).expect("no dot is reused");
     merged
 }
 
@@ -19,13 +19,13 @@ fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
 pub(super) fn is_as_good_as_full(a: &VersionSet, b: &VersionSet) {
     let unseen = |version_set: &VersionSet| {
         let mut values = version_set.siblings().filter(|(_, s)| s.value.is_some());
-        values.any(|(dot, _)| !a.clock().covers(dot))
+        values.any(|(dot, _)| !a.version_vector().covers(dot))
     };
     match a
         .with_digest(&b.without_values())
         .expect("no dot is reused")
     {
-        Some(merged) => assert_eq!(merged, synced(a, b)),
+        Some(merged) => assert_eq!(merged, merge_of(a, b)),
         None => assert!(unseen(b), "{b:?} has nothing that {a:?} has not"),
     }
 }

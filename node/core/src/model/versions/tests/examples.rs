@@ -21,9 +21,9 @@ fn values(version_set: &VersionSet) -> Vec<&str> {
     .collect()
 }
 
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.sync(b).expect("tests mint each dot once");
+    merged.merge(b).expect("tests mint each dot once");
     merged
 }
 
@@ -33,7 +33,7 @@ fn two_blind_writes_at_one_node_are_siblings() {
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[], Some("two"));
     assert_eq!(values(&two), ["one", "two"]);
-    assert_eq!(synced(&one, &two), two);
+    assert_eq!(merge_of(&one, &two), two);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
     let replaced = put(Some(&one), &mut a, 3, &[&one], Some("three"));
     assert_eq!(values(&replaced), ["three"]);
     assert_eq!(
-        values(&synced(&replaced, &elsewhere)),
+        values(&merge_of(&replaced, &elsewhere)),
         ["three", "elsewhere"]
     );
 }
@@ -65,7 +65,7 @@ fn a_delete_hides_what_it_saw_and_leaves_a_context() {
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[&one], None);
     assert!(deleted.is_tombstone_only(NOW_MS));
-    let stale = synced(&deleted, &one);
+    let stale = merge_of(&deleted, &one);
     assert_eq!(stale, deleted, "an old replica brings nothing back");
     let again = put(Some(&deleted), &mut a, 3, &[&deleted], Some("again"));
     assert_eq!(values(&again), ["again"]);
@@ -122,10 +122,10 @@ fn an_id_used_for_another_request_is_refused() {
 fn a_retry_at_another_coordinator_collapses_into_one_version() {
     let one = put(None, &mut minter(1), 1, &[], Some("one"));
     let duplicate = put(None, &mut minter(2), 1, &[], Some("one"));
-    let merged = synced(&one, &duplicate);
+    let merged = merge_of(&one, &duplicate);
     assert_eq!(values(&merged), ["one"]);
-    assert_eq!(synced(&duplicate, &one), merged);
-    assert_eq!(synced(&merged, &duplicate), merged);
+    assert_eq!(merge_of(&duplicate, &one), merged);
+    assert_eq!(merge_of(&merged, &duplicate), merged);
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
     let one = put(None, &mut a, 1, &[], Some("one"));
     let duplicate = put(None, &mut b, 1, &[], Some("one"));
     let replaced = put(Some(&duplicate), &mut b, 2, &[&duplicate], Some("two"));
-    assert_eq!(values(&synced(&replaced, &one)), ["two"]);
-    assert_eq!(values(&synced(&one, &replaced)), ["two"]);
+    assert_eq!(values(&merge_of(&replaced, &one)), ["two"]);
+    assert_eq!(values(&merge_of(&one, &replaced)), ["two"]);
     // The writer has read the version that a retry created, but the coordinator holds only the original.
     let crossed = put(Some(&one), &mut a, 2, &[&duplicate], Some("two"));
     assert_eq!(values(&crossed), ["two"]);
@@ -146,7 +146,7 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
 fn different_values_under_one_id_both_stay() {
     let one = put(None, &mut minter(1), 1, &[], Some("one"));
     let other = put(None, &mut minter(2), 1, &[], Some("other"));
-    assert_eq!(values(&synced(&one, &other)), ["one", "other"]);
+    assert_eq!(values(&merge_of(&one, &other)), ["one", "other"]);
 }
 
 #[test]
@@ -159,8 +159,8 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
     // After a second overwrite, the key's context no longer lists operation id 1.
     let last = put(Some(&later), &mut b, 3, &[&later], Some("last"));
     let mut write = write(4, Some("new"));
-    write.context = Context::new(last.clock().clone(), vec![op(3)]);
-    let both = synced(&one, &other);
+    write.context = Context::new(last.version_vector().clone(), vec![op(3)]);
+    let both = merge_of(&one, &other);
     let held = coordinated(Some(&both), &mut a, write);
     assert_eq!(values(&held), ["one", "new"]);
     let record = Record::of(held);
@@ -174,7 +174,7 @@ fn one_dot_with_two_values_is_refused() {
     let two = put(None, &mut minter(1), 2, &[], Some("two"));
     let before = one.clone();
     let mut held = one.clone();
-    assert!(held.sync(&two).is_err());
+    assert!(held.merge(&two).is_err());
     assert_eq!(held, before);
     let refused = receive(Some(&one), two.clone(), &mut minter(1));
     assert!(matches!(refused, Err(ReceiveError::EqualDotsDiffer(_))));
@@ -215,7 +215,7 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
         uuid: uuid(1),
         epoch: 2,
     };
-    assert_eq!(received.version_set.clock().get(actor), 1);
+    assert_eq!(received.version_set.version_vector().get(actor), 1);
     assert_eq!(received.version_set.siblings().len(), 1);
     let next = put(Some(&received.version_set), &mut a, 2, &[], Some("two"));
     assert!(next.siblings().any(|(dot, _)| dot == Dot { actor, n: 2 }));
@@ -286,7 +286,7 @@ fn the_ids_of_a_page_expire_too() {
 fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
     let mut behind = overwritten(100, 1_000);
     let mut held = overwritten(150, 1_000);
-    behind.sync(&held).expect("no dot is reused");
+    behind.merge(&held).expect("no dot is reused");
     assert!((86..149).all(|id| behind.knows(op(id)).is_some()));
     let mut minter = minter(2);
     for id in 150..200 {
@@ -299,7 +299,7 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
         held = coordinated(Some(&before), &mut minter, next);
         let mut delta = held.since(&before, &named);
         assert!(delta.outline.complete(&delta.base, Some(&behind)));
-        delta.outline.sync(&behind).expect("no dot is reused");
+        delta.outline.merge(&behind).expect("no dot is reused");
         behind = delta.outline;
     }
     assert_eq!(behind.recent_ops().parts(), held.recent_ops().parts());
@@ -332,7 +332,7 @@ fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
         next.written_at_ms += 3_600_000;
         next.now_ms = 0;
         held = coordinated(Some(&held), &mut minter, next);
-        other.sync(&held).expect("no dot is reused");
+        other.merge(&held).expect("no dot is reused");
     }
     for state in [held, other] {
         assert_eq!(state.forgotten_ms(), 0);
@@ -344,9 +344,9 @@ fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
 fn what_one_replica_has_forgotten_no_other_takes_for_new() {
     let mut other = put(None, &mut minter(2), 5_000, &[], Some("other"));
     let held = overwritten(200, 1_000);
-    assert!(other.sync(&held).expect("no dot is reused"));
+    assert!(other.merge(&held).expect("no dot is reused"));
     assert_eq!(other.forgotten_ms(), held.forgotten_ms());
-    assert!(!other.clone().sync(&held).expect("no dot is reused"));
+    assert!(!other.clone().merge(&held).expect("no dot is reused"));
 }
 
 #[test]

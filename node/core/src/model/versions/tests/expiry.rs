@@ -13,9 +13,9 @@ fn mortal(local: Option<&VersionSet>, minter: &mut Minter, id: u128, at_ms: u64)
     sample::coordinated(local, minter, write)
 }
 
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    let changed = merged.sync(b).expect("one version under two forms");
+    let changed = merged.merge(b).expect("one version under two forms");
     assert_eq!(changed, merged != *a);
     merged
 }
@@ -30,10 +30,10 @@ fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
         expired.is_tombstone_only(0),
         "whatever a clock says from now on"
     );
-    assert_eq!(expired.clock(), whole.clock());
+    assert_eq!(expired.version_vector(), whole.version_vector());
     assert_eq!(expired.context(), whole.context());
     assert_eq!(expired.expires_at_ms(), None);
-    for merged in [synced(&whole, &expired), synced(&expired, &whole)] {
+    for merged in [merge_of(&whole, &expired), merge_of(&expired, &whole)] {
         assert_eq!(merged, expired);
     }
 }
@@ -47,19 +47,19 @@ fn what_an_expired_value_had_replaced_stays_replaced() {
     write.expires_at_ms = Some(PAST);
     let mut second = sample::coordinated(Some(&first), &mut minter, write);
     second.expire(PAST);
-    assert_eq!(synced(&first, &second).live_values(0).count(), 0);
+    assert_eq!(merge_of(&first, &second).live_values(0).count(), 0);
 }
 
 #[test]
 fn a_request_coordinated_twice_expires_as_one() {
     let one = mortal(None, &mut sample::minter(1), 1, PAST);
     let other = mortal(None, &mut sample::minter(2), 1, PAST + 5);
-    let mut both = synced(&one, &other);
+    let mut both = merge_of(&one, &other);
     both.expire(PAST + 5);
     assert_eq!(both.siblings().len(), 1);
     let mut early = one;
     early.expire(PAST);
-    assert_eq!(synced(&early, &other).siblings().len(), 1);
+    assert_eq!(merge_of(&early, &other).siblings().len(), 1);
 }
 
 #[test]
@@ -67,14 +67,14 @@ fn another_value_under_a_reused_id_does_not_go_with_the_expired_one() {
     let mut one = mortal(None, &mut sample::minter(1), 1, PAST);
     let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("cream"));
     one.expire(PAST);
-    assert_eq!(synced(&one, &other).live_values(PAST).count(), 1);
+    assert_eq!(merge_of(&one, &other).live_values(PAST).count(), 1);
 }
 
 #[test]
 fn two_values_that_never_expire_under_one_dot_still_differ() {
     let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
     let mut other = sample::put(None, &mut sample::minter(1), 1, &[], None);
-    assert!(other.sync(&one).is_err());
+    assert!(other.merge(&one).is_err());
 }
 
 proptest! {
@@ -87,9 +87,9 @@ proptest! {
         let mut held = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");
-            let local = (!held[at].clock().is_empty()).then(|| held[at].clone());
+            let local = (!held[at].version_vector().is_empty()).then(|| held[at].clone());
             held[at] = mortal(local.as_ref(), &mut minters[at], id, end);
-            held[2] = synced(&held[2], &held[at]);
+            held[2] = merge_of(&held[2], &held[at]);
         }
         for (version_set, time) in held.iter_mut().zip(times) {
             version_set.expire(time);
@@ -97,15 +97,15 @@ proptest! {
         let a = &held[0];
         let b = &held[1];
         let c = &held[2];
-        prop_assert_eq!(synced(a, b), synced(b, a));
-        prop_assert_eq!(synced(&synced(a, b), c), synced(a, &synced(b, c)));
-        let mut all = synced(&synced(a, b), c);
+        prop_assert_eq!(merge_of(a, b), merge_of(b, a));
+        prop_assert_eq!(merge_of(&merge_of(a, b), c), merge_of(a, &merge_of(b, c)));
+        let mut all = merge_of(&merge_of(a, b), c);
         let mut later = all.clone();
         all.expire(20);
         for version_set in &mut held {
             version_set.expire(20);
         }
-        later = synced(&later, &synced(&synced(&held[0], &held[1]), &held[2]));
+        later = merge_of(&later, &merge_of(&merge_of(&held[0], &held[1]), &held[2]));
         prop_assert_eq!(later, all);
     }
 }
@@ -114,5 +114,5 @@ proptest! {
 fn two_values_under_one_id_stay_although_their_requests_have_one_hash() {
     let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
     let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("eggs"));
-    assert_eq!(synced(&one, &other).siblings().len(), 2);
+    assert_eq!(merge_of(&one, &other).siblings().len(), 2);
 }

@@ -11,13 +11,13 @@ use crate::{
     },
 };
 
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    let changed = merged.sync(b).expect("no dot is reused");
+    let changed = merged.merge(b).expect("no dot is reused");
     assert_eq!(
         changed,
         merged != *a,
-        "sync says whether it changed anything"
+        "merge says whether it changed anything"
     );
     merged
 }
@@ -38,30 +38,31 @@ proptest! {
     }
 
     #[test]
-    fn sync_is_commutative_associative_and_idempotent(history in faulty_history()) {
+    fn merge_is_commutative_associative_and_idempotent(history in faulty_history()) {
         let world = World::after(&history);
         let held = |replica: usize| world.held[replica].clone().unwrap_or_default();
         let a = held(0);
         let b = held(1);
         let c = held(2);
-        prop_assert_eq!(synced(&a, &b), synced(&b, &a));
-        prop_assert_eq!(synced(&synced(&a, &b), &c), synced(&a, &synced(&b, &c)));
-        let ab = synced(&a, &b);
-        prop_assert_eq!(synced(&a, &a), a);
-        prop_assert_eq!(synced(&ab, &b), ab);
+        prop_assert_eq!(merge_of(&a, &b), merge_of(&b, &a));
+        prop_assert_eq!(merge_of(&merge_of(&a, &b), &c), merge_of(&a, &merge_of(&b, &c)));
+        let ab = merge_of(&a, &b);
+        prop_assert_eq!(merge_of(&a, &a), a);
+        prop_assert_eq!(merge_of(&ab, &b), ab);
     }
 
     #[test]
-    fn sync_keeps_every_version_the_other_side_has_not_seen(history in faulty_history()) {
+    fn merge_keeps_every_version_the_other_side_has_not_seen(history in faulty_history()) {
         let world = World::after(&history);
         let held = |replica: usize| world.held[replica].clone().unwrap_or_default();
         let a = held(0);
         let b = held(1);
-        let merged = synced(&a, &b);
-        prop_assert!(merged.clock().dominates(a.clock()) && merged.clock().dominates(b.clock()));
+        let merged = merge_of(&a, &b);
+        prop_assert!(merged.version_vector().dominates(a.version_vector()));
+        prop_assert!(merged.version_vector().dominates(b.version_vector()));
         for (ours, theirs) in [(&a, &b), (&b, &a)] {
             for (dot, sibling) in ours.siblings() {
-                if !theirs.clock().covers(dot) {
+                if !theirs.version_vector().covers(dot) {
                     prop_assert!(merged.siblings().any(|kept| kept == (dot, sibling)));
                 }
             }
@@ -104,8 +105,8 @@ proptest! {
             let held: Vec<VersionSet> = world.held.iter().flatten().cloned().collect();
             let pairs = held.iter().flat_map(|a| held.iter().map(move |b| (a, b)));
             for (a, b) in pairs {
-                let version_set = synced(a, b);
-                prop_assert_eq!(&version_set, &synced(b, a));
+                let version_set = merge_of(a, b);
+                prop_assert_eq!(&version_set, &merge_of(b, a));
                 let record = Record::of(version_set);
                 let stored = format::encode(&RecordKey::first(1), &record);
                 prop_assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));

@@ -134,17 +134,17 @@ impl World {
     }
 }
 
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.sync(b).expect("no dot is reused");
+    merged.merge(b).expect("no dot is reused");
     merged
 }
 
-/// Formats a version set's versions and clock for comparison. Leaves out remembered operation ids, since
-/// replicas may forget them at any time.
+/// Formats a version set's versions and version vector for comparison. Leaves out remembered operation
+/// ids, since replicas may forget them at any time.
 fn state(version_set: &VersionSet) -> String {
     let versions: Vec<_> = version_set.siblings().collect();
-    format!("{versions:?} {:?}", version_set.clock())
+    format!("{versions:?} {:?}", version_set.version_vector())
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
     another.stamp = Some(Stamp::at_ms(25));
     let held = sample::coordinated(None, &mut sample::minter(2), another);
     let late = sample::coordinated(Some(&held), &mut sample::minter(2), old(true));
-    let merged = synced(&late, &deleted);
+    let merged = merge_of(&late, &deleted);
     let live: Vec<_> = merged
         .live_values(0)
         .map(|(_, s)| s.value.clone())
@@ -197,13 +197,13 @@ proptest! {
         let a = world.held(0);
         let b = world.held(1);
         let c = world.held(2);
-        prop_assert_eq!(state(&synced(&a, &b)), state(&synced(&b, &a)));
-        let left = synced(&synced(&a, &b), &c);
-        let right = synced(&a, &synced(&b, &c));
+        prop_assert_eq!(state(&merge_of(&a, &b)), state(&merge_of(&b, &a)));
+        let left = merge_of(&merge_of(&a, &b), &c);
+        let right = merge_of(&a, &merge_of(&b, &c));
         prop_assert_eq!(state(&left), state(&right));
-        prop_assert_eq!(state(&synced(&a, &a)), state(&a));
-        let ab = synced(&a, &b);
-        prop_assert_eq!(state(&synced(&ab, &b)), state(&ab));
+        prop_assert_eq!(state(&merge_of(&a, &a)), state(&a));
+        let ab = merge_of(&a, &b);
+        prop_assert_eq!(state(&merge_of(&ab, &b)), state(&ab));
     }
 
     #[test]
@@ -215,12 +215,12 @@ proptest! {
     }
 
     #[test]
-    fn who_has_the_greater_clock_has_the_later_write(history in history()) {
+    fn who_has_the_greater_vector_has_the_later_write(history in history()) {
         let world = World::after(history);
         for (a, b) in [(0, 1), (1, 2), (2, 0)] {
             let a = world.held(a);
             let b = world.held(b);
-            if a.clock().dominates(b.clock()) {
+            if a.version_vector().dominates(b.version_vector()) {
                 prop_assert!(b.stamp() <= a.stamp());
             }
         }
@@ -239,13 +239,13 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
     let first = sample::coordinated(None, &mut one, stamped(1, 10));
     let replaced = sample::coordinated(Some(&first), &mut one, stamped(2, 20));
     let again = sample::coordinated(None, &mut two, stamped(1, 30));
-    for merged in [synced(&replaced, &again), synced(&again, &replaced)] {
+    for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
         assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
-        let clock = merged.clock().clone();
+        let vector = merged.version_vector().clone();
         let recent = merged.recent_ops().clone();
-        assert!(VersionSet::from_parts(merged.mode().clone(), parts, clock, recent).is_some());
+        assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
     let known = coordinate(Some(&replaced), &mut one, stamped(1, 40));
     assert_eq!(known, crate::model::versions::Coordinated::AlreadyApplied);

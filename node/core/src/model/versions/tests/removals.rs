@@ -6,10 +6,10 @@ use super::sample::{self, NOW_MS, coordinated, minter, put};
 use crate::model::versions::{Coordinated, Minter, VersionSet, VersionWrite, coordinate};
 
 /// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
-fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
+fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
-        merged.sync(theirs).unwrap();
+        merged.merge(theirs).unwrap();
         if let Some(by_digest) = ours.with_digest(&theirs.without_values()).unwrap() {
             assert_eq!(by_digest, merged);
         }
@@ -75,7 +75,10 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
         assert!(far.siblings().len() <= 8);
         assert_eq!(ends(&far), [None]);
         let removed = put(Some(&near), &mut one, 200, &[&near], None);
-        assert_eq!(ends(&synced(&removed, &far)).len(), usize::from(is_unseen));
+        assert_eq!(
+            ends(&merge_of(&removed, &far)).len(),
+            usize::from(is_unseen)
+        );
     }
 }
 
@@ -128,7 +131,7 @@ fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
         far = add(&far, &mut other, id, None);
     }
     let removed = put(Some(&near), &mut one, 2, &[&near], None);
-    assert_eq!(ends(&synced(&removed, &far)), [None]);
+    assert_eq!(ends(&merge_of(&removed, &far)), [None]);
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
     );
     for (value, left) in [(None, vec![]), (Some("other"), vec![None])] {
         let replaced = put(Some(&read), &mut minter(3), 3, &[&read], value);
-        assert_eq!(ends(&synced(&replaced, &renewed)), left);
+        assert_eq!(ends(&merge_of(&replaced, &renewed)), left);
     }
 }
 
@@ -152,15 +155,15 @@ fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
     let read = session(&mut second);
     let renewed = renew(&read, &mut second, 2, NOW_MS + 9);
     let duplicate = session(&mut minter(1));
-    for mut behind in [synced(&duplicate, &read), duplicate, read.clone()] {
-        assert_eq!(ends(&synced(&behind, &renewed)), [Some(NOW_MS + 9)]);
+    for mut behind in [merge_of(&duplicate, &read), duplicate, read.clone()] {
+        assert_eq!(ends(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         assert!(behind.expire(NOW_MS + 1));
-        assert_eq!(ends(&synced(&behind, &renewed)), [Some(NOW_MS + 9)]);
+        assert_eq!(ends(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         let mut delta = renewed.since(&read, &[]);
         assert!(!delta.outline.complete(&delta.base, Some(&behind)));
     }
     let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
-    assert_eq!(ends(&synced(&renewed, &shortened)), [Some(NOW_MS + 4)]);
+    assert_eq!(ends(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);
 }
 
 proptest! {
@@ -173,11 +176,11 @@ proptest! {
         for (id, (step, at, from, ms)) in (2..).zip(steps) {
             match step {
                 0 => held[at] = renew(&held[at], &mut minters[at], id, NOW_MS + ms),
-                1 => held[at] = synced(&held[at], &held[from]),
+                1 => held[at] = merge_of(&held[at], &held[from]),
                 _ => _ = held[at].expire(NOW_MS + ms),
             }
             let [a, b, c] = &held;
-            prop_assert_eq!(synced(&synced(a, b), c), synced(a, &synced(b, c)));
+            prop_assert_eq!(merge_of(&merge_of(a, b), c), merge_of(a, &merge_of(b, c)));
         }
     }
 }

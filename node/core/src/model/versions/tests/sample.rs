@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Clock, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps,
-    Sibling, VersionSet, VersionWrite, coordinate,
+    Actor, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps,
+    Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -79,7 +79,7 @@ pub(crate) fn put(
     let mut write = write(id, value);
     let mut read = VersionSet::new();
     for version_set in seen {
-        read.sync(version_set).expect("samples do not conflict");
+        read.merge(version_set).expect("samples do not conflict");
     }
     write.context = read.context();
     coordinated(local, minter, write)
@@ -89,8 +89,8 @@ fn op_id() -> impl Strategy<Value = OpId> {
     (0..3_u64, any::<u128>()).prop_map(|(principal, id)| OpId { principal, id })
 }
 
-/// Any clock with up to four nodes and up to three epochs each.
-pub(crate) fn clock() -> impl Strategy<Value = Clock> {
+/// Any version vector with up to four nodes and up to three epochs each.
+pub(crate) fn version_vector() -> impl Strategy<Value = VersionVector> {
     let number = || prop_oneof![1..10_u64, 1..=u64::MAX];
     let entries = prop::collection::btree_map((0..4_u8, number()), number(), 0..8);
     entries.prop_map(|entries| {
@@ -99,7 +99,7 @@ pub(crate) fn clock() -> impl Strategy<Value = Clock> {
             epoch,
         };
         let entries = entries.into_iter().map(|(key, n)| (actor(key), n));
-        Clock::from_sorted(entries.collect()).expect("a map is sorted")
+        VersionVector::from_sorted(entries.collect()).expect("a map is sorted")
     })
 }
 
@@ -132,31 +132,33 @@ pub(crate) fn version_set() -> impl Strategy<Value = VersionSet> {
     );
     let recent = prop::collection::btree_map(op_hash(), (any::<u32>(), any::<u64>()), 0..5);
     let forgotten_ms = prop_oneof![Just(0), any::<u64>()];
-    (clock(), live, recent, forgotten_ms).prop_map(|(clock, live, recent, forgotten_ms)| {
-        let entries: Vec<(Actor, u64)> = clock.iter().collect();
-        let mut siblings = BTreeMap::new();
-        for (at, n, sibling) in live {
-            if !entries.is_empty() {
-                let (actor, max) = *at.get(&entries);
-                let n = n % max + 1;
-                siblings.insert(Dot { actor, n }, sibling);
+    (version_vector(), live, recent, forgotten_ms).prop_map(
+        |(vector, live, recent, forgotten_ms)| {
+            let entries: Vec<(Actor, u64)> = vector.iter().collect();
+            let mut siblings = BTreeMap::new();
+            for (at, n, sibling) in live {
+                if !entries.is_empty() {
+                    let (actor, max) = *at.get(&entries);
+                    let n = n % max + 1;
+                    siblings.insert(Dot { actor, n }, sibling);
+                }
             }
-        }
-        let recent = recent
-            .into_iter()
-            .map(|(op, (request_hash, at_ms))| RecentOp {
-                op,
-                request_hash,
-                at_ms,
-            });
-        let alive: BTreeSet<_> = siblings.values().map(|live| live.op.hash()).collect();
-        let recent = recent.filter(|known| !alive.contains(&known.op)).collect();
-        VersionSet::from_parts(
-            ModeState::Siblings,
-            siblings.into_iter().collect(),
-            clock,
-            RecentOps::from_parts(Bytes::new(), recent, forgotten_ms).expect("a map is sorted"),
-        )
-        .expect("the parts obey the invariants")
-    })
+            let recent = recent
+                .into_iter()
+                .map(|(op, (request_hash, at_ms))| RecentOp {
+                    op,
+                    request_hash,
+                    at_ms,
+                });
+            let alive: BTreeSet<_> = siblings.values().map(|live| live.op.hash()).collect();
+            let recent = recent.filter(|known| !alive.contains(&known.op)).collect();
+            VersionSet::from_parts(
+                ModeState::Siblings,
+                siblings.into_iter().collect(),
+                vector,
+                RecentOps::from_parts(Bytes::new(), recent, forgotten_ms).expect("a map is sorted"),
+            )
+            .expect("the parts obey the invariants")
+        },
+    )
 }

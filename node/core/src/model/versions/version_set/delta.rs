@@ -1,18 +1,18 @@
 //! Deltas: the state after a write, without what the state before it already had.
 //!
-//! A delta has the whole clock and the description of every version. It leaves out the values of the
-//! older versions, and the operation ids that the write did not touch. Its *base* is the clock of the
-//! state before the write. Only a replica that includes the base can complete the delta. That replica
-//! holds each older version or has superseded it, so it ends with the same versions and the same clock
-//! as if it had merged the whole state. This is the causal delta-merging condition of "Delta State
-//! Replicated Data Types" (Almeida, Shoker, Baquero).
+//! A delta has the whole version vector and the description of every version. It leaves out the values of the
+//! older versions, and the operation ids that the write did not touch. Its *base* is the version vector
+//! of the state before the write. Only a replica that includes the base can complete the delta. That
+//! replica holds each older version or has superseded it, so it ends with the same versions and the same
+//! version vector as if it had merged the whole state. This is the causal delta-merging condition of
+//! "Delta State Replicated Data Types" (Almeida, Shoker, Baquero).
 //!
 //! Not decided here: when a delta is worth sending, and what follows if its base is missing.
 
 use bytes::Bytes;
 
 use super::{Delta, ModeState, VersionSet};
-use crate::model::versions::{clock::Clock, dot::OpId};
+use crate::model::versions::{dot::OpId, version_vector::VersionVector};
 
 impl VersionSet {
     /// Returns the delta of the write that made this state from `before`. `named` has the ids of that write
@@ -34,7 +34,7 @@ impl VersionSet {
     ) -> Delta {
         let mut siblings = self.siblings.clone();
         for (dot, sibling) in &mut siblings {
-            if before.clock.covers(*dot) {
+            if before.vector.covers(*dot) {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
@@ -47,27 +47,27 @@ impl VersionSet {
         }
         let outline = Self {
             siblings,
-            clock: self.clock.clone(),
+            vector: self.vector.clone(),
             recent,
             mode,
         };
-        let base = before.clock.clone();
+        let base = before.vector.clone();
         Delta { base, outline }
     }
 
     /// Takes the values that this outline lacks from `local`. False if `local` does not include `base`.
     pub(in crate::model::versions) fn complete_values(
         &mut self,
-        base: &Clock,
+        base: &VersionVector,
         local: &Self,
     ) -> bool {
         let has_stamp = self.stamp().is_some();
-        if !local.clock.dominates(base) {
+        if !local.vector.dominates(base) {
             return false;
         }
         // A version that the sender has not seen may duplicate an operation that the sender has replaced.
         // Only the whole state has the id that removes it.
-        if local.siblings().any(|(dot, _)| !self.clock.covers(dot)) {
+        if local.siblings().any(|(dot, _)| !self.vector.covers(dot)) {
             return false;
         }
         if local.lacks_renewed_value(self) {

@@ -9,7 +9,7 @@ use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    message::sync::{AskRoots, PairReport, Roots},
+    message::anti_entropy::{AskRoots, PairReport, Roots},
     runtime::{context::Cx, gather::Gather},
 };
 

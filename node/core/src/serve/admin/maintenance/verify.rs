@@ -199,7 +199,7 @@ impl VerifyOp {
         let checked = owners
             .iter()
             .filter(|owner| self.page_covers_key(**owner, record_key));
-        // An owner without a record gets hash 0, like a record without versions and clock.
+        // An owner without a record gets hash 0, like a record without versions and version vector.
         let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
             Some((_, row)) => (*owner, row.digest),

@@ -1,7 +1,8 @@
-//! Decides which answers of replicas and fallbacks count for a read.
+//! Determines which responses count towards a read quorum, and merges them.
 //!
-//! A read ignores an answer that predates the last tombstone collection in the key's slot (its
-//! share of the token space). Answers with a damaged record do not count.
+//! A corrupt record does not count. Neither does a response that predates the latest tombstone
+//! collection in the key's slot (its section of the token space), because that response could resurrect
+//! a deleted value.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use crate::{
 };
 
 /// The time that a replica gets to learn of a tombstone collection before it is asked again.
-const AFTER_BEHIND: Duration = Duration::from_millis(5);
+const STALE_GC_EPOCH_DELAY: Duration = Duration::from_millis(5);
 
 impl ReadOp {
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
@@ -92,10 +93,10 @@ impl ReadOp {
         }
     }
 
-    /// Schedules the next request after `AFTER_BEHIND`, by when the outdated replica should have
+    /// Schedules the next request after `STALE_GC_EPOCH_DELAY`, by when the outdated replica should have
     /// learnt of the tombstone collection.
     fn schedule_early_retry(&mut self, cx: &Cx<'_>) -> Flow {
-        self.retry_at = self.retry_at.min(cx.now.mono + AFTER_BEHIND);
+        self.retry_at = self.retry_at.min(cx.now.mono + STALE_GC_EPOCH_DELAY);
         self.wake = self.wake.min(self.retry_at);
         self.wait()
     }
@@ -116,14 +117,14 @@ impl ReadOp {
         for (_, bytes) in &held.hints {
             let decoded = format::decode(&self.record_key, bytes);
             match decoded {
-                Ok(record) if merged.sync(&record.version_set).is_ok() => {}
+                Ok(record) if merged.merge(&record.version_set).is_ok() => {}
                 Ok(_) | Err(_) => {
                     cx.out.event(Event::DamagedMessage { from });
                     return self.record_failure(cx, from);
                 }
             }
         }
-        if merged.clock().is_empty() {
+        if merged.version_vector().is_empty() {
             return self.record_copy(cx, from, FetchedCopy::Nothing, held.complete);
         }
         let record = Record::of(merged);

@@ -1,4 +1,5 @@
-//! What a read asks of a node, and what it keeps of the reply.
+//! The request that a read sends to each node, and the parts of the response that the coordinator
+//! retains.
 
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ pub(super) enum FetchedCopy {
 }
 
 impl FetchedCopy {
-    /// Returns the versions and clock of the fetched record. Large values may have been left out.
+    /// Returns the versions and version vector of the fetched record. Large values may have been left out.
     pub(super) fn version_set(&self) -> Option<&VersionSet> {
         match self {
             Self::Nothing => None,

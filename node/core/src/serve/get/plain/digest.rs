@@ -1,15 +1,15 @@
-//! Digest reads: large values cross the network only once.
+//! Digest reads, which avoid transferring the same large value from every replica.
 //!
-//! The best replica is asked for its full record. The others leave out large values, and send
-//! everything else: their versions and their clock. Such a digest counts like any other answer,
-//! since a quorum is about what the replicas know. If the full records have all values, merging
-//! them with the digests gives the same result as merging full records. If a digest has a version
-//! that no full record covers, its replica is asked again, for the full record, and counts when it
-//! has sent that.
+//! The coordinator requests the full record from the preferred replica only. The other replicas return
+//! a *digest*: the record's versions and version vector, without the large values. Usually the full
+//! record supplies every value that is needed. The merge then has the same result as with full records,
+//! and each digest counts towards the quorum.
 //!
-//! The value of a version is the same on every replica. To check this, the coordinator compares the
-//! hash of the request that wrote the version, which digests include. Damaged records are recovered
-//! from full records only.
+//! If a digest contains a version that no full record covers, the coordinator requests that replica's
+//! full record, and does not count the replica until the record arrives.
+//!
+//! This relies on a version having the same value on every replica. As a check, digests include the
+//! hash of the request that wrote each version. Digests are never used to recover a corrupt record.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 use super::{FetchedCopy, ReadOp};
 use crate::{
-    model::versions::{Clock, EqualDotsDiffer, VersionSet},
+    model::versions::{EqualDotsDiffer, VersionSet, VersionVector},
     replica::Stored,
     runtime::context::Cx,
     storage::format::Record,
@@ -68,14 +68,14 @@ impl ReadOp {
     ) -> Result<Option<VersionSet>, EqualDotsDiffer> {
         let mut merged = VersionSet::new();
         for stored in self.full_records() {
-            merged.sync(&stored.record.version_set)?;
+            merged.merge(&stored.record.version_set)?;
         }
         let mut missing = Vec::new();
         for (node, copy) in self.copies() {
             if let FetchedCopy::Digest(record) = copy {
                 match merged.with_digest(&record.version_set)? {
                     Some(more) => merged = more,
-                    None => missing.push((node, record.version_set.clock())),
+                    None => missing.push((node, record.version_set.version_vector())),
                 }
             }
         }
@@ -93,13 +93,13 @@ impl ReadOp {
 }
 
 /// Chooses which of the nodes that sent digests (`missing`) to ask for full records. Skips a node if a
-/// chosen node's clock covers its clock.
-fn choose_nodes_to_fetch(missing: &[(NodeId, &Clock)]) -> Vec<NodeId> {
-    let mut chosen: Vec<(NodeId, &Clock)> = Vec::new();
-    for (node, clock) in missing {
-        if !chosen.iter().any(|(_, other)| other.dominates(clock)) {
-            chosen.retain(|(_, other)| !clock.dominates(other));
-            chosen.push((*node, clock));
+/// chosen node's version vector covers its version vector.
+fn choose_nodes_to_fetch(missing: &[(NodeId, &VersionVector)]) -> Vec<NodeId> {
+    let mut chosen: Vec<(NodeId, &VersionVector)> = Vec::new();
+    for (node, vector) in missing {
+        if !chosen.iter().any(|(_, other)| other.dominates(vector)) {
+            chosen.retain(|(_, other)| !vector.dominates(other));
+            chosen.push((*node, vector));
         }
     }
     chosen.into_iter().map(|(node, _)| node).collect()

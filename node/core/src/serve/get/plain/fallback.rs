@@ -1,10 +1,12 @@
-//! Sloppy reads: decides when the answer of a fallback counts in place of a replica's.
+//! Sloppy quorums for reads: lets a fallback node respond in place of an unavailable replica.
 //!
-//! A fallback stands in for a replica that is *away*: out of this node's reach, silent for long, or back
-//! but possibly lacking records. It never stands in for a damaged record, and never towards PR.
+//! A fallback can substitute for a replica that is unreachable, has been unresponsive for a long time,
+//! or has returned but may still be missing records. It cannot substitute for a replica whose record is
+//! corrupt, and it never counts towards the primary read quorum, PR.
 //!
-//! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
-//! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
+//! Fallbacks store only the writes that replicas missed, so they can prove that a value exists but not
+//! that a key is absent. If only fallbacks respond and none has a value, the read fails with
+//! `unavailable` instead of reporting "not found".
 
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
@@ -89,9 +91,9 @@ impl ReadOp {
     }
 
     /// Returns the fallbacks within reach, in the sites that this read asks.
-    pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
+    pub(super) fn reachable_fallbacks(&self, cx: &Cx<'_>) -> Vec<NodeId> {
         cx.cluster
-            .fallbacks_in_reach(&self.record_key, self.quorum.owners())
+            .reachable_fallbacks(&self.record_key, self.quorum.owners())
     }
 
     /// Returns the next fallback to ask, if its answer can help.
@@ -105,7 +107,7 @@ impl ReadOp {
         if self.fallback_answer_count() >= wanted {
             return None;
         }
-        let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
+        let mut fallbacks = self.reachable_fallbacks(cx).into_iter();
         fallbacks.find(|node| !self.calls.is_asked(*node))
     }
 

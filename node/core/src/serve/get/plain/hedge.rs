@@ -1,11 +1,13 @@
-//! Hedged reads: decides when a read asks more replicas because others are slow.
+//! Hedged reads, which limit the effect of a slow replica on latency (Dean and Barroso, "The Tail at
+//! Scale", 2013).
 //!
-//! Dynamo and Riak ask all replicas, which hides the slowest one but costs every replica a read.
-//! Quorate asks only as many as must answer. If one of them takes longer than it nearly always
-//! does, another replica is asked as well, within a budget.
+//! Dynamo and Riak send each read to all replicas. That hides the slowest replica, but makes every
+//! replica do the work. Quorate initially contacts only as many replicas as the quorum requires, and
+//! sends an extra request when one of them is unusually slow. A budget limits the load that these extra
+//! requests add.
 //!
-//! If a replica is silent for much longer, a message may be lost, or the replica may be dead. Then
-//! others are asked regardless of the budget.
+//! After a much longer delay, the likely cause is a lost message or a failed node, so the coordinator
+//! contacts other replicas even if the budget is exhausted.
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;

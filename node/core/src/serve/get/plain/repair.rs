@@ -1,10 +1,14 @@
-//! Read repair: decides which replicas are repaired, and whether the read waits for that.
+//! Read repair: sends the merged result of a read to the replicas that returned stale data.
 //!
-//! A majority read waits if a later majority read might otherwise miss its result. It then answers
-//! when enough replicas hold the result, no matter which: if one refuses the repair (its disk is
-//! full) or is silent, another replica is asked, which may hold the result already. The local
-//! damaged record is recovered only if all other replicas have answered since the damage was found.
-//! A repair is always a merge.
+//! Replicas merge a repair into their own record, so a repair cannot overwrite a newer write.
+//!
+//! A majority read waits for repair if a later majority read could otherwise miss its result. Any
+//! sufficiently large set of replicas will do. If one replica is unresponsive or rejects the repair,
+//! for example because its disk is full, the coordinator tries another, which may already have the
+//! result.
+//!
+//! A read can also recover the coordinator's own corrupt record, but only if every other replica has
+//! responded since the corruption was detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +21,7 @@ use crate::{
     effect::event::{Event, Mark},
     model::{
         quorum::Quorum,
-        versions::{Clock, VersionSet},
+        versions::{VersionSet, VersionVector},
     },
     replica::{Caller, Job, Merge},
     runtime::{
@@ -48,10 +52,10 @@ impl ReadOp {
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
         let behind = |known: &FetchedCopy| match known.version_set() {
             Some(outline) => {
-                !same_versions_and_clock(outline, &merged)
+                !same_versions_and_vector(outline, &merged)
                     || self.has_expired_leftover(outline, &merged)
             }
-            None => !merged.clock().is_empty(),
+            None => !merged.version_vector().is_empty(),
         };
         let mut holders = BTreeSet::new();
         let mut stale = Vec::new();
@@ -74,7 +78,7 @@ impl ReadOp {
         let majority =
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
         let blocking = majority
-            && !merged.clock().is_empty()
+            && !merged.version_vector().is_empty()
             && !self.repair_quorum.is_met(|node| holders.contains(&node));
         if blocking {
             stale.extend(
@@ -141,7 +145,7 @@ impl ReadOp {
         }
         let job = Job::Merge(Merge {
             incoming: merged.clone(),
-            base: Clock::new(),
+            base: VersionVector::new(),
             bytes: Some(bytes.clone()),
             recovers: self.damage.filter(|_| recovery),
             gc_epoch: self.gc_epoch,
@@ -295,8 +299,8 @@ impl ReadOp {
     }
 }
 
-/// True if two states have the same versions and the same clock.
-fn same_versions_and_clock(a: &VersionSet, b: &VersionSet) -> bool {
+/// True if two states have the same versions and the same version vector.
+fn same_versions_and_vector(a: &VersionSet, b: &VersionSet) -> bool {
     let dots = |(dot, _)| dot;
-    a.clock() == b.clock() && a.siblings().map(dots).eq(b.siblings().map(dots))
+    a.version_vector() == b.version_vector() && a.siblings().map(dots).eq(b.siblings().map(dots))
 }

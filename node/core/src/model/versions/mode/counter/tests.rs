@@ -144,15 +144,15 @@ impl World {
             "delete" => self.delete(node(1)),
             "send" => self.message = self.nodes[node(1)].1.clone(),
             "take" => self.take(node(1), &self.message.clone()),
-            "sync" => self.sync(node(1), node(2)),
+            "repair" => self.repair(node(1), node(2)),
             "handoff" => {
-                self.sync(node(1), node(2));
+                self.repair(node(1), node(2));
                 self.nodes[node(1)].1.forget();
             }
             "settle" => [(1, 0), (2, 0), (0, 1), (0, 2)]
                 .repeat(3)
                 .into_iter()
-                .for_each(|(from, to)| self.sync(from, to)),
+                .for_each(|(from, to)| self.repair(from, to)),
             "restart" => self.restart(node(1)),
             "damage" => self.nodes[node(1)].1.forget(),
             "age" => self.retired = self.sent.keys().last().copied().unwrap_or(0),
@@ -199,8 +199,8 @@ impl World {
         let fresh = counter.fresh_end(self.now_ms, self.lifetime);
         let newest = counter.newest_of(minter.uuid());
         let goes_on = newest.is_none_or(|actor| !counter.outlasts(actor, fresh));
-        let clock = held.state.as_ref().map(VersionSet::clock);
-        let (actor, _) = minter.actor(clock.filter(|_| goes_on)).unwrap();
+        let vector = held.state.as_ref().map(VersionSet::version_vector);
+        let (actor, _) = minter.actor(vector.filter(|_| goes_on)).unwrap();
         counter.enter_window(actor, fresh);
         let end = counter.shards[&actor].end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
@@ -241,7 +241,7 @@ impl World {
         }
     }
 
-    fn sync(&mut self, from: usize, to: usize) {
+    fn repair(&mut self, from: usize, to: usize) {
         // A sender whose state is refused as too old reads it again.
         let gc_epoch = self.nodes[to].1.gc_epoch;
         self.take(
@@ -342,8 +342,8 @@ histories! {
     a_restarted_node_begins_a_new_share: "add A 1; add A 2 cut; take B; add A 3",
     a_node_without_a_record_begins_a_new_share: "add F 1; handoff F C; add F 2",
     a_node_that_hears_of_its_lost_increments_begins_a_new_share:
-        "add A 1; settle; add A 2; sync A B; damage A; sync C A; add A 3",
-    a_folded_share_is_not_continued: "add G 1; handoff G B; FOLD; commit C; sync A G; add G 2",
+        "add A 1; settle; add A 2; repair A B; damage A; repair C A; add A 3",
+    a_folded_share_is_not_continued: "add G 1; handoff G B; FOLD; commit C; repair A G; add G 2",
     a_retry_leaves_a_note: "retry A 1; add A 2; retry F 1",
     a_merge_links_the_copies_of_an_increment: "add A 1 unknown; retry F 1",
     an_unanswered_increment_becomes_a_note: "add A 1 unknown; retry F 1; add A 2",
@@ -459,7 +459,7 @@ fn steps() -> impl Strategy<Value = String> {
         "add X N cut",
         "retry X M",
         "retry X M unknown",
-        "sync X Y",
+        "repair X Y",
         "handoff F Y",
         "handoff G Y",
         "send X",

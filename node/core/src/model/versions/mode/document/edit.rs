@@ -10,7 +10,7 @@ use super::{
 };
 use crate::model::{
     json::{FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
-    versions::clock::Clock,
+    versions::version_vector::VersionVector,
 };
 
 /// A document that merges have made too large can be put back, or restored, with up to this many fields.
@@ -58,7 +58,7 @@ impl EditKind {
 pub(super) enum Sight<'a> {
     Nothing,
     /// Those that the writer's context covers.
-    Covered(&'a Clock),
+    Covered(&'a VersionVector),
     /// Those that are not dated after the write. Later ones may have followed its first attempt.
     Earlier,
     All,
@@ -175,7 +175,7 @@ impl Editor<'_> {
         }
         match self.sight {
             Sight::Nothing => false,
-            Sight::Covered(clock) => clock.covers(entry.source.dot),
+            Sight::Covered(vector) => vector.covers(entry.source.dot),
             Sight::Earlier => entry.is_reserve || entry.source.date_ms <= self.source.date_ms,
             Sight::All => true,
         }

@@ -9,8 +9,8 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::versions::{
-    clock::Clock,
     dot::{Dot, OpHash},
+    version_vector::VersionVector,
 };
 
 /// A hash of a request and its operation id. Different requests under one id are no copies of each other.
@@ -91,7 +91,7 @@ pub(crate) struct Field {
     pub(crate) children: Vec<Self>,
 }
 
-/// A JSON object that merges field by field. The record's clock covers all its dots.
+/// A JSON object that merges field by field. The record's version vector covers all its dots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Document {
     pub(crate) root: Field,
@@ -101,7 +101,7 @@ pub struct Document {
 
 /// The writes that one side of a merge has seen.
 pub(super) struct Knowledge<'a> {
-    pub(super) clock: &'a Clock,
+    pub(super) vector: &'a VersionVector,
     /// Ascending.
     pub(super) tags: Vec<Tag>,
 }
@@ -110,7 +110,7 @@ impl Knowledge<'_> {
     /// True if this side, which has `held` in a field, has replaced the other side's `entry` there.
     fn has_replaced(&self, entry: &Entry, held: &[Entry]) -> bool {
         let Source { dot, tag, .. } = entry.source;
-        if self.clock.covers(dot) {
+        if self.vector.covers(dot) {
             return held.iter().all(|own| own.source.dot != dot);
         }
         let is_copy = self.tags.binary_search(&tag).is_ok();

@@ -52,7 +52,7 @@ pub(crate) fn apply(
     let object = object
         .map_err(|_| Refusal::Invalid("the value is no JSON object".into()))?
         .unwrap_or_default();
-    // The context stays out of the clock: it covers all fields, and the write replaces only some.
+    // The context stays out of the version vector: it covers all fields, and the write replaces only some.
     let context = mem::take(&mut write.context);
     let mut coordinated = mint(local, minter, write.clone());
     let Coordinated::Minted {
@@ -71,7 +71,7 @@ pub(crate) fn apply(
     } else if !has_expired {
         Some(baseline(&context.fields, view, &object).ok_or(Refusal::Overtaken)?)
     } else if context.fields.is_empty()
-        || edit.sets_expiry && context.clock.dominates(&before.clock)
+        || edit.sets_expiry && context.vector.dominates(&before.vector)
     {
         // No writer has removed the fields that were read, so the put writes them all again.
         // Without a ttl of its own, it would make them permanent.
@@ -140,7 +140,7 @@ fn sees_expired(context: &Context, document: &Document, edit: Edit) -> bool {
 fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
     context.shown != 0
         && !document.root.has_entry(|entry| {
-            entry.content != Content::Expired && context.clock.covers(entry.source.dot)
+            entry.content != Content::Expired && context.vector.covers(entry.source.dot)
         })
 }
 
@@ -157,18 +157,19 @@ fn check_applicable(before: &VersionSet, write: &VersionWrite, edit: Edit) -> Re
             .ok_or(Refusal::NoValue);
     }
     // Fields have no tombstones, so a coordinator cannot replace a value that it has not received.
-    if write.context.shown != 0 && !before.clock.dominates(&write.context.clock) {
+    if write.context.shown != 0 && !before.vector.dominates(&write.context.vector) {
         return Err(Refusal::BehindContext);
     }
     Ok(())
 }
 
-/// Gives a write its dot, unless it is a retry. The new state has only the clock and the operation ids.
+/// Gives a write its dot, unless it is a retry. The new state has only the version vector and the
+/// operation ids.
 fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite) -> Coordinated {
     // The id of a backdated write is remembered under the time when it was sent.
     write.written_at_ms = write.written_at_ms.max(write.sent_ms.unwrap_or(0));
     let history = local.map(|local| VersionSet {
-        clock: local.clock.clone(),
+        vector: local.vector.clone(),
         recent: local.recent.clone(),
         ..VersionSet::new()
     });
@@ -203,7 +204,7 @@ fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a
     if matches!(edit.kind, EditKind::BlindPut | EditKind::BlindPatch) {
         Sight::Nothing
     } else if !context.is_empty() {
-        Sight::Covered(&context.clock)
+        Sight::Covered(&context.vector)
     } else if write.repeated {
         Sight::Earlier
     } else {

@@ -3,8 +3,8 @@
 //! So a put or delete that has seen the version replaces it, however often it was renewed. The expiry is a
 //! last-write-wins register. It belongs to the operation, so the duplicates of a retried write share it.
 //!
-//! A renewal still takes a dot, which only the clock keeps. Hints, read repair, anti-entropy and sessions
-//! compare clocks, and so notice a missing renewal like any other write.
+//! A renewal still takes a dot, which only the version vector keeps. Hints, read repair, anti-entropy and
+//! sessions compare version vectors, and so notice a missing renewal like any other write.
 
 use std::mem;
 
@@ -34,7 +34,7 @@ pub(crate) fn renew(
     let local = local.ok_or(Refusal::NoValue)?;
     let now_ms = write.now_ms;
     // The write takes a dot, but has no value, and replaces none.
-    let seen = mem::take(&mut write.context).clock;
+    let seen = mem::take(&mut write.context).vector;
     write.value = None;
     if local.knows(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);

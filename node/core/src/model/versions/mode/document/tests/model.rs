@@ -1,5 +1,6 @@
-//! Compares documents with a reference that has no dots, no clocks and no tree, and never forgets: it is the
-//! set of all assignments ever made, and the set of those that some write has seen and replaced.
+//! Compares documents with a reference that has no dots, no version vectors and no tree, and never
+//! forgets: it is the set of all assignments ever made, and the set of those that some write has seen and
+//! replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -254,7 +255,7 @@ impl World {
 fn check_laws([a, b, c]: &[VersionSet; 3]) {
     let merge = |ours: &VersionSet, theirs: &VersionSet| {
         let mut merged = ours.clone();
-        assert_eq!(merged.sync(theirs), Ok(merged != *ours));
+        assert_eq!(merged.merge(theirs), Ok(merged != *ours));
         merged
     };
     let ab = merge(a, b);
@@ -377,12 +378,12 @@ proptest! {
                 replicas.try_write(at, &patch).unwrap();
             }
             check_laws(&replicas.states);
-            prop_assert!(replicas.states[at].clock().is_empty() || replicas.read(at).contains('a'));
+            prop_assert!(replicas.states[at].version_vector().is_empty() || replicas.read(at).contains('a'));
             // Nor does a write that has seen none of them hide them all.
             let mut outside = Replicas::new();
             outside.minters[0] = sample::minter(4);
             outside.write(0, &Request::new(EditKind::Patch, 9, r#"{"a":9}"#));
-            let is_merged = outside.states[0].sync(&replicas.states[at]).unwrap();
+            let is_merged = outside.states[0].merge(&replicas.states[at]).unwrap();
             prop_assert_eq!(is_merged, outside.read(0).contains("/a="));
         }
     }

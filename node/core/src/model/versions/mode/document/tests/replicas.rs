@@ -95,7 +95,7 @@ impl Replicas {
             bytes_max: 1 << 16,
             fields_max: FIELDS_MAX,
         };
-        let local = Some(&self.states[at]).filter(|state| !state.clock().is_empty());
+        let local = Some(&self.states[at]).filter(|state| !state.version_vector().is_empty());
         let outcome = apply(
             local,
             &mut self.minters[at],
@@ -120,7 +120,7 @@ impl Replicas {
             .unwrap()
             .version_set;
         assert_eq!(sent, self.states[from]);
-        self.states[to].sync(&sent).unwrap();
+        self.states[to].merge(&sent).unwrap();
     }
 
     pub(super) fn context(&self, at: usize) -> Context {

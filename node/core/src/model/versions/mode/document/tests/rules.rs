@@ -358,7 +358,7 @@ fn compaction_keeps_the_actors_of_live_fields() {
         replicas.write(0, &patch(restart, r#"{"b":1}"#));
     }
     replicas.states[0] = replicas.states[0].compacted();
-    assert_eq!(replicas.states[0].clock().len(), 2);
+    assert_eq!(replicas.states[0].version_vector().len(), 2);
     assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
 }
 
@@ -377,7 +377,7 @@ fn a_delta_gives_the_same_state_as_the_whole_record() {
     let mut outline = record.version_set;
     assert!(!outline.complete(&base, Some(concurrent)));
     assert!(outline.complete(&base, Some(before)));
-    outline.sync(before).unwrap();
+    outline.merge(before).unwrap();
     assert_eq!(outline, *after);
 }
 

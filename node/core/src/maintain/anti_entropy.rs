@@ -1,0 +1,618 @@
+//! Anti-entropy: uses Merkle trees to find and repair differences between replicas (Dynamo, section
+//! 4.7).
+//!
+//! Hints can be lost, and read repair only reaches keys that clients read. Anti-entropy makes the
+//! remaining keys converge. Pairs of replicas compare hash trees of their shared data and exchange the
+//! records that differ. Received records go through the normal merge, so stale data cannot overwrite
+//! newer data.
+//!
+//! This module schedules the comparisons and limits their concurrency. In each pair, the node with the
+//! smaller id initiates the comparison, which repairs both nodes. Comparisons run at jittered
+//! intervals, and sooner when a peer comes back up or an operator requests a repair. The governor
+//! throttles them to protect client traffic.
+//!
+//! - `layout` determines the pairs and the token ranges that they share.
+//! - `session` runs a comparison on the initiating node; `serving` and `answer` are the peer's side.
+//! - `merkle` maintains the trees, and `scan` builds and audits them.
+//! - `scrub` uses the same scan to detect corrupt records.
+
+mod answer;
+mod drops;
+pub(crate) mod lags;
+mod layout;
+mod merger;
+pub mod merkle;
+mod mover;
+mod rebuild;
+mod reports;
+mod request;
+mod scan;
+pub(crate) mod scrub;
+mod serving;
+mod session;
+#[cfg(test)]
+mod tests;
+mod trees;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use self::{
+    answer::PendingAnswer,
+    drops::{DROP_TASK, Drops},
+    layout::{Layout, PairKey},
+    merkle::{forest::Forest, sections::Sections},
+    rebuild::RebuildWatch,
+    scrub::{REREAD_TASK, Scrub},
+    session::{Session, SessionStatus},
+    trees::Trees,
+};
+use crate::{
+    cluster::Cluster,
+    effect::event::Event,
+    maintain::expiry::Expiry,
+    message::{
+        RpcId,
+        anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
+    },
+    replica::{Done, Refusal, hash::Hasher},
+    runtime::{context::Cx, resend::Resend},
+    storage::{RecordKey, ScanResult, Ticket},
+};
+
+/// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
+/// with other sites, so that those slow ones never hold up local repair.
+const SESSIONS_MAX: usize = 2;
+/// Maximum number of peers' requests that wait for the local store at once.
+const ANSWERS_MAX: usize = 32;
+/// With more partners than this, the interval between comparisons grows, so that their rate stays the same.
+const PARTNERS_PER_INTERVAL: u32 = 8;
+const TICK: Duration = Duration::from_millis(250);
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(512);
+/// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
+/// alone for this many times as long as the reading took.
+const BACKOFF_FACTOR: u32 = 20;
+
+/// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
+#[derive(Debug)]
+struct Pair {
+    next: Instant,
+    /// The pause after a failed comparison.
+    after_failure: Resend,
+    agreed: Option<Instant>,
+    repair_seq: u64,
+    behind: u64,
+    moved_keys: u64,
+    moved_bytes: u64,
+    trouble: &'static str,
+    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all have the
+    /// same backoff, so that one session compares them all again.
+    backed_off: Option<(BTreeSet<u32>, Instant)>,
+}
+
+/// Anti-entropy with Merkle trees.
+#[derive(Debug)]
+pub(crate) struct AntiEntropy {
+    pub(crate) forest: Forest,
+    pub(crate) sections: Sections,
+    pub(crate) rebuild: RebuildWatch,
+    layout: Layout,
+    pairs: BTreeMap<PairKey, Pair>,
+    sessions: BTreeMap<u64, Session>,
+    answers: BTreeMap<u64, PendingAnswer>,
+    next_task: u64,
+    next_tick: Instant,
+    /// The background scan of the local store pauses until this instant.
+    scan_paused_until: Instant,
+    /// When the background scan requested its current page from the store.
+    scan_begun: Instant,
+    /// Schedules the scrub: the periodic scan of all records for disk damage.
+    scrub: Scrub,
+    drops: Drops,
+    /// How many times operators have requested anti-entropy with all peers.
+    repair_seq: u64,
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
+    behind: (u64, Option<(NodeId, Instant)>),
+}
+
+impl AntiEntropy {
+    /// `scrub` is the stored progress of the scrub.
+    pub(crate) fn new(cluster: &Cluster, scrub: Option<&Bytes>) -> Self {
+        let now = cluster.now.mono;
+        let scrub = Scrub::new(scrub, now);
+        let life = cluster.gossip.life();
+        let mut forest = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
+        forest.move_audit_to(scrub.next_token());
+        Self {
+            forest,
+            sections: Sections::new(
+                Hasher::new(&cluster.context_key, cluster.me),
+                cluster.limits.chunk_records,
+            ),
+            rebuild: RebuildWatch::default(),
+            layout: Layout::default(),
+            pairs: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            next_task: 0,
+            next_tick: now,
+            scan_paused_until: now,
+            scan_begun: now,
+            scrub,
+            drops: Drops::default(),
+            repair_seq: 0,
+            behind: (0, None),
+        }
+    }
+
+    fn new_task_id(&mut self) -> u64 {
+        self.next_task += 1;
+        self.next_task
+    }
+
+    /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
+    fn refresh_pairs(&mut self, cx: &mut Cx<'_>) {
+        let placements = cx.cluster.catalogue.placements();
+        if !self.layout.refresh(
+            &cx.cluster.ring,
+            self.forest.depth(),
+            cx.cluster.me,
+            placements,
+        ) {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.pairs);
+        let keys: Vec<PairKey> = self.layout.pairs().collect();
+        for key in keys {
+            let pair = before.remove(&key).unwrap_or_else(|| Pair {
+                next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
+                after_failure: Resend::new(RETRY_MIN).with_max_pause(RETRY_MAX),
+                agreed: None,
+                repair_seq: 0,
+                behind: 0,
+                moved_keys: 0,
+                moved_bytes: 0,
+                trouble: "",
+                backed_off: None,
+            });
+            self.pairs.insert(key, pair);
+        }
+        let layout = &self.layout;
+        self.sessions.retain(|_, session| {
+            !layout
+                .shared_leaves((session.peer, session.placement))
+                .is_empty()
+        });
+    }
+
+    /// Returns when anti-entropy next checks for work that is due.
+    pub(crate) const fn next_tick_at(&self) -> Instant {
+        self.next_tick
+    }
+
+    fn tick(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        self.next_tick = now + TICK;
+        self.refresh_pairs(cx);
+        self.scrub.save_if_due(cx);
+        let started = cx.cluster.started;
+        let led = self
+            .pairs
+            .iter()
+            .filter(|((peer, _), _)| cx.cluster.me < *peer);
+        let agreed = led.map(|((peer, _), pair)| (*peer, pair.agreed.unwrap_or(started)));
+        self.behind = (
+            self.pairs.values().map(|pair| pair.behind).sum(),
+            agreed.min_by_key(|(_, agreed)| *agreed),
+        );
+        if !self.forest.is_built() {
+            return;
+        }
+        if self.rebuild.is_progressing(cx) {
+            return self.sessions.clear();
+        }
+        self.sessions
+            .retain(|_, session| self.forest.is_comparable(session.placement));
+        let due = self.pairs.iter().filter(|((peer, placement), pair)| {
+            let running = |s: &Session| s.peer == *peer && s.placement == *placement;
+            cx.cluster.me < *peer
+                && pair.next <= now
+                && self.forest.is_comparable(*placement)
+                && cx.cluster.reaches(*peer)
+                && !self.sessions.values().any(running)
+        });
+        let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();
+        due.sort_unstable();
+        for (_, pair) in due {
+            let is_alike = |session: &&Session| {
+                cx.cluster.is_in_remote_site(session.peer) == cx.cluster.is_in_remote_site(pair.0)
+            };
+            if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
+                continue;
+            }
+            let id = self.new_task_id();
+            // An operator's request compares all leaves.
+            let state = self
+                .pairs
+                .get_mut(&pair)
+                .filter(|state| state.repair_seq == self.repair_seq);
+            let backed_off = state.map(|state| {
+                state.backed_off.take_if(|(_, until)| *until <= now);
+                state
+                    .backed_off
+                    .clone()
+                    .map(|(leaves, _)| leaves)
+                    .unwrap_or_default()
+            });
+            let session = Session::new(cx, id, pair, self.repair_seq, backed_off);
+            self.sessions.insert(id, session);
+            self.advance_session(cx, id);
+        }
+    }
+
+    fn advance_session(&mut self, cx: &mut Cx<'_>, id: u64) {
+        self.with_session(cx, id, Session::advance);
+    }
+
+    /// Runs one step of a comparison session with a peer, and removes the session if it has ended.
+    fn with_session(
+        &mut self,
+        cx: &mut Cx<'_>,
+        id: u64,
+        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut Trees<'_>) -> SessionStatus,
+    ) {
+        let Some(mut session) = self.sessions.remove(&id) else {
+            return;
+        };
+        let mut trees = Trees {
+            forest: &mut self.forest,
+            sections: &self.sections,
+            layout: &self.layout,
+        };
+        let mut outcome = if session.depth == trees.forest.depth() {
+            act(&mut session, cx, &mut trees)
+        } else {
+            SessionStatus::Failed("the trees are built again with another depth")
+        };
+        if outcome == SessionStatus::Going {
+            outcome = session.advance(cx, &mut trees);
+        }
+        if outcome == SessionStatus::Going {
+            self.sessions.insert(id, session);
+        } else {
+            self.on_session_ended(cx, &session, outcome);
+        }
+    }
+
+    /// Returns the usual time between two comparisons of a pair.
+    fn interval(&self, cx: &Cx<'_>) -> Duration {
+        let partners: BTreeSet<NodeId> = self.pairs.keys().map(|(peer, _)| *peer).collect();
+        let partners = u32::try_from(partners.len()).unwrap_or(u32::MAX);
+        cx.limits.anti_entropy_interval * partners.max(PARTNERS_PER_INTERVAL)
+            / PARTNERS_PER_INTERVAL
+    }
+
+    fn on_session_ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
+        let now = cx.now.mono;
+        let interval = self.interval(cx);
+        let jitter = cx.jitter(interval / 2);
+        let Some(pair) = self.pairs.get_mut(&(session.peer, session.placement)) else {
+            return;
+        };
+        let tally = session.tally;
+        if !session.walked.is_empty() {
+            let (leaves, until) = pair
+                .backed_off
+                .get_or_insert_with(|| (BTreeSet::new(), now));
+            leaves.extend(&session.walked);
+            *until = now.max(*until) + session.read_for * BACKOFF_FACTOR;
+        }
+        pair.moved_keys += tally.moved_keys;
+        pair.moved_bytes += tally.moved_bytes;
+        pair.behind = tally.behind;
+        if let SessionStatus::Failed(why) = outcome {
+            pair.trouble = why;
+            // An overloaded peer still accepts some records in each session. Backing off further would only
+            // prolong the repair.
+            if tally.moved_keys > 0 {
+                pair.after_failure.reset();
+            }
+            let wait = pair.after_failure.double_pause();
+            pair.next = now + wait.min(interval) + jitter / 4;
+        } else {
+            pair.trouble = "";
+            pair.after_failure.reset();
+            pair.behind = 0;
+            pair.agreed = Some(session.begun);
+            pair.repair_seq = session.repair_seq;
+            pair.next = now + interval * 3 / 4 + jitter;
+            if cx.cluster.is_in_remote_site(session.peer) {
+                let ms_ago =
+                    u64::try_from(now.since(session.begun).as_millis()).unwrap_or(u64::MAX);
+                answer::send(
+                    cx,
+                    session.peer,
+                    RpcId(0),
+                    TreeMessage::Agreed {
+                        placement: session.placement,
+                        ms_ago,
+                    },
+                );
+            }
+        }
+        if session.repair_seq < self.repair_seq {
+            pair.next = now + RETRY_MIN / 4;
+        }
+        cx.out.event(Event::Compared {
+            peer: session.peer,
+            agreed: outcome == SessionStatus::Agreed,
+            moved_keys: tally.moved_keys,
+            moved_bytes: tally.moved_bytes,
+        });
+    }
+
+    /// Handles a peer's anti-entropy request or answer.
+    pub(crate) fn on_message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        message: TreeMessage,
+    ) {
+        self.refresh_pairs(cx);
+        match message {
+            TreeMessage::Ask { .. } => self.answer_hash_request(cx, from, id, &message),
+            // In another epoch, the leaves may have other numbers.
+            TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
+                let body = TreeMessage::Sums {
+                    readiness: TreeReadiness::OtherRing,
+                    differing: Vec::new(),
+                };
+                answer::send(cx, from, id, body);
+            }
+            TreeMessage::AskLeaves { .. }
+            | TreeMessage::AskChunks { .. }
+            | TreeMessage::Pull { .. }
+            | TreeMessage::Push { .. } => {
+                self.start_answer(cx, from, id, message);
+            }
+            TreeMessage::Agreed { placement, ms_ago } => {
+                self.record_peer_agreement(cx, (from, placement), ms_ago);
+            }
+            TreeMessage::AskRoots(AskRoots { compare }) => {
+                self.on_roots_request(cx, from, id, compare);
+            }
+            TreeMessage::Sums { .. }
+            | TreeMessage::Leaves { .. }
+            | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
+            | TreeMessage::Pushed { .. } => {
+                let found = self.sessions.values().find(|s| s.expects_reply(from, id));
+                if let Some(session) = found.map(Session::id) {
+                    self.with_session(cx, session, |session, cx, trees| {
+                        session.on_reply(cx, trees, id, message)
+                    });
+                }
+            }
+            // A `Roots` message carries Merkle roots for an operator's status request, and is handled there.
+            TreeMessage::Roots(_) => {}
+        }
+    }
+
+    /// Handles the result of a replica job that anti-entropy has submitted.
+    pub(crate) fn on_job_done(
+        &mut self,
+        cx: &mut Cx<'_>,
+        task: u64,
+        record_key: &RecordKey,
+        done: Done,
+    ) {
+        if task == DROP_TASK {
+            return self.drops.on_job_done(cx, &done);
+        }
+        if task == REREAD_TASK {
+            return self.scrub.handle_reread(cx, record_key, &done);
+        }
+        if matches!(done, Done::Refused(Refusal::EqualDotsDiffer)) {
+            let session = self.sessions.get(&task).map(|session| session.peer);
+            let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
+            cx.out.event(Event::EqualDotsDiffer {
+                key: record_key.clone(),
+                from: from.unwrap_or(cx.cluster.me),
+            });
+        }
+        let gc_epoch = cx.replica.gc_epoch(record_key.token);
+        if let Some(answer) = self.answers.get_mut(&task) {
+            answer.on_job_done(record_key, done, gc_epoch);
+            self.advance_answer(cx, task);
+        } else {
+            self.with_session(cx, task, |session, _, _| {
+                session.on_job_done(record_key, &done, gc_epoch);
+                SessionStatus::Going
+            });
+        }
+    }
+
+    /// Handles a page of the store that anti-entropy has requested. `expiry` gets the scrub's records.
+    pub(crate) fn on_page_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        expiry: &mut Expiry,
+        recovering: usize,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+    ) {
+        if self.drops.is_waiting_for(ticket) {
+            return self
+                .drops
+                .on_page_scanned(cx, &mut self.forest, items, more);
+        }
+        if self.forest.is_waiting_for(ticket) {
+            return self.on_tree_scan_page(cx, expiry, recovering, ticket, items, more);
+        }
+        let mut trees = Trees {
+            forest: &mut self.forest,
+            sections: &self.sections,
+            layout: &self.layout,
+        };
+        for (task, answer) in &mut self.answers {
+            match answer.on_page_scanned(cx, &mut trees, ticket, items, more) {
+                None => {}
+                Some(false) => return,
+                Some(true) => {
+                    let task = *task;
+                    if let Some(answer) = self.answers.remove(&task) {
+                        let to = answer.from;
+                        let rpc = answer.rpc;
+                        answer::send(cx, to, rpc, answer.into_message());
+                    }
+                    return;
+                }
+            }
+        }
+        let mut found = None;
+        for (id, session) in &mut self.sessions {
+            if session.on_page_scanned(cx, &mut trees, ticket, items, more) {
+                found = Some(*id);
+                break;
+            }
+        }
+        if let Some(id) = found {
+            self.advance_session(cx, id);
+        }
+    }
+
+    /// Schedules the Merkle tree comparisons with a peer earlier, because it was down and may have
+    /// missed writes.
+    pub(crate) fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+        for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
+            let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
+            pair.next = pair.next.min(soon);
+            pair.after_failure.reset();
+        }
+    }
+
+    /// Runs the work that is due. Early calls are harmless. `recovering` is the number of damaged
+    /// records that are being recovered.
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+        let now = cx.now.mono;
+        if self.next_tick <= now {
+            self.tick(cx);
+        }
+        self.scrub.reread_damaged(cx, recovering);
+        self.scan_next_page(cx);
+        self.drops.on_timeout(cx, &self.forest);
+        let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
+        let due: Vec<u64> = self
+            .sessions
+            .values()
+            .filter(due)
+            .map(Session::id)
+            .collect();
+        for id in due {
+            self.advance_session(cx, id);
+        }
+    }
+
+    /// When `timeout` should be called next.
+    pub(crate) fn poll_timeout(&self) -> Instant {
+        let next_timeout = self
+            .sessions
+            .values()
+            .filter_map(Session::next_timeout)
+            .chain(self.drops.next_timeout())
+            .min();
+        let mut next = next_timeout.map_or(self.next_tick, |wake| wake.min(self.next_tick));
+        if !self.forest.is_scanning() {
+            let scan = if self.forest.has_leaves_to_scan() {
+                self.scan_paused_until
+            } else {
+                self.scrub
+                    .next_timeout()
+                    .map_or(self.next_tick, |at| at.max(self.scan_paused_until))
+            };
+            next = next.min(scan);
+        }
+        next
+    }
+
+    /// Returns the ids of the sessions in progress.
+    pub(crate) fn session_ids(&self) -> impl Iterator<Item = u64> {
+        self.sessions.keys().copied()
+    }
+
+    /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
+    pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
+        vec![
+            ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
+            ("tree_answers", self.answers.len(), ANSWERS_MAX),
+            (
+                "tree_doubts",
+                self.forest.rescan_count(),
+                self.forest.depth().leaves() as usize,
+            ),
+        ]
+    }
+
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
+    pub(crate) fn repair_backlog(&self) -> (u64, Option<(NodeId, Instant)>) {
+        self.behind
+    }
+
+    /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
+    /// agree, or if the trees are not ready.
+    pub(crate) fn audit_trees(
+        &self,
+        cluster: &Cluster,
+        objects: &[(Bytes, Bytes)],
+    ) -> Option<String> {
+        self.is_ready()
+            .then(|| {
+                self.forest.find_mismatch(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
+            .flatten()
+    }
+
+    /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
+    /// `None` if they agree, or if a restart would not use the hashes.
+    pub(crate) fn audit_stored_hashes(
+        &self,
+        cluster: &Cluster,
+        objects: &[(Bytes, Bytes)],
+        stored: Vec<(Bytes, Bytes)>,
+    ) -> Option<String> {
+        let life = self.forest.next_life_to_trust_seal();
+        let mut next = Forest::new(&cluster.context_key, cluster.me, life, cluster.tree_depth());
+        next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
+        next.is_built()
+            .then(|| {
+                next.find_mismatch(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
+            .flatten()
+    }
+
+    /// True if the Merkle trees cover all stored records.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.forest.is_up_to_date()
+    }
+}

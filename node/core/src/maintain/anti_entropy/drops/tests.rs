@@ -1,0 +1,186 @@
+//! Work on a small bucket beside a large one. The tests count the records that the store reads.
+
+use bytes::Bytes;
+use quorate_wire::{BucketOptions, IndexInfo};
+
+use crate::{
+    cluster::buckets::{Catalogue, tests::ring_for},
+    effect::event::Event,
+    message::range::{RangeKind, ReadRange},
+    node::fixture::{Fixture, node},
+    storage::{
+        BucketId, Table,
+        gap::Gap,
+        scan::{StoreRange, bucket_of},
+    },
+};
+
+const LARGE: usize = 1_000;
+const SMALL: usize = 600;
+
+fn change_buckets(fixture: &mut Fixture, change: impl FnOnce(&mut Catalogue)) {
+    let mut catalogue = Catalogue::clone(&fixture.node.shared.cluster.catalogue);
+    change(&mut catalogue);
+    let config = fixture
+        .config()
+        .defining(catalogue.to_bytes().into(), "change".to_owned());
+    fixture.adopt(&config);
+}
+
+fn put_small(fixture: &mut Fixture, key: &str) -> u64 {
+    fixture.put(key, |write| {
+        write.bucket = "small".to_owned();
+        write.w = Some(1);
+    })
+}
+
+fn with_two_buckets() -> (Fixture, BucketId) {
+    let mut fixture = Fixture::new(3);
+    change_buckets(&mut fixture, |catalogue| {
+        catalogue
+            .create(node(2), "small", &BucketOptions::default(), &ring_for(3))
+            .unwrap();
+    });
+    for number in 0..LARGE {
+        fixture.put(&number.to_string(), |write| write.w = Some(1));
+    }
+    for number in 0..SMALL {
+        put_small(&mut fixture, &number.to_string());
+    }
+    fixture.pass(20_000);
+    let small = fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .find("small")
+        .unwrap()
+        .id;
+    assert_eq!(records(&fixture, small), SMALL);
+    fixture.scanned.clear();
+    (fixture, small)
+}
+
+fn drop_small(fixture: &mut Fixture) {
+    change_buckets(fixture, |catalogue| {
+        drop(catalogue.drop_bucket("small").unwrap());
+    });
+}
+
+fn records(fixture: &Fixture, bucket: BucketId) -> usize {
+    let all = fixture.table(Table::Objects);
+    all.iter()
+        .filter(|(key, _)| bucket_of(key) == bucket)
+        .count()
+}
+
+fn assert_trees_are_right(fixture: &Fixture) {
+    let objects = fixture.table(Table::Objects);
+    let view = fixture.node.view();
+    assert!(view.is_tree_ready());
+    assert_eq!(view.audit_tree(&objects), None);
+    assert_eq!(
+        view.audit_stored_tree(&objects, fixture.table(Table::Trees)),
+        None
+    );
+    assert!(
+        !fixture
+            .events
+            .iter()
+            .any(|event| matches!(event, Event::TreeCorrected { .. }))
+    );
+}
+
+fn is_comparable(fixture: &Fixture) -> bool {
+    let placements = fixture.node.shared.cluster.catalogue.placements();
+    fixture
+        .node
+        .parts
+        .anti_entropy
+        .forest
+        .is_comparable(placements[0])
+}
+
+#[test]
+fn a_drop_reads_only_its_bucket_and_keeps_the_trees() {
+    let (mut fixture, small) = with_two_buckets();
+    drop_small(&mut fixture);
+    assert_trees_are_right(&fixture);
+    assert!(!is_comparable(&fixture));
+    fixture.pass(10_000);
+    assert_eq!(fixture.scanned, [(small, SMALL)].into());
+    assert_eq!(fixture.table(Table::Objects).len(), LARGE);
+    assert_trees_are_right(&fixture);
+    assert!(is_comparable(&fixture));
+}
+
+#[test]
+fn a_drop_goes_on_after_a_restart() {
+    let (mut fixture, small) = with_two_buckets();
+    drop_small(&mut fixture);
+    fixture.hold_disk();
+    fixture.pass(300);
+    while records(&fixture, small) == SMALL {
+        fixture.release_one();
+    }
+    let left = records(&fixture, small);
+    assert_ne!(left, 0);
+    fixture.restart();
+    fixture.scanned.clear();
+    fixture.pass(10_000);
+    assert_eq!(fixture.scanned.remove(&small), Some(left));
+    assert!(
+        fixture.scanned.values().sum::<usize>() <= 256,
+        "one page of the scrub"
+    );
+    assert_eq!(records(&fixture, small), 0);
+    assert_trees_are_right(&fixture);
+}
+
+#[test]
+fn a_drop_deletes_later_what_a_full_disk_has_refused() {
+    let (mut fixture, small) = with_two_buckets();
+    drop_small(&mut fixture);
+    fixture.is_disk_full = true;
+    fixture.pass(1_500);
+    fixture.is_disk_full = false;
+    fixture.pass(10_000);
+    assert_eq!(records(&fixture, small), 0);
+    assert_trees_are_right(&fixture);
+}
+
+#[test]
+fn a_listing_and_an_index_build_read_only_their_bucket() {
+    let (mut fixture, bucket) = with_two_buckets();
+    let kind = RangeKind::Keys {
+        bucket,
+        prefix: Bytes::new(),
+    };
+    fixture.read_range(2, &ReadRange::new(kind, StoreRange::default(), 1_000));
+    assert_eq!(fixture.scanned, [(bucket, SMALL)].into());
+    change_buckets(&mut fixture, |catalogue| {
+        let index = IndexInfo {
+            name: "t".to_owned(),
+            pointer: "/t".to_owned(),
+            ..IndexInfo::default()
+        };
+        catalogue.create_index(node(2), "small", &index).unwrap();
+    });
+    fixture.pass(10_000);
+    assert_eq!(fixture.scanned, [(bucket, 2 * SMALL)].into());
+}
+
+#[test]
+fn the_refill_of_a_small_bucket_pulls_no_other() {
+    let (mut fixture, small) = with_two_buckets();
+    let bucket = Some(small);
+    fixture.node.handle_gaps(vec![Gap {
+        bucket,
+        ..Gap::new(0, u64::MAX)
+    }]);
+    fixture.pass(2_000);
+    let request = fixture.range_reads().remove(0).request;
+    fixture.scanned.clear();
+    fixture.read_range(2, &request);
+    assert!(fixture.scanned.keys().eq([&small]));
+}

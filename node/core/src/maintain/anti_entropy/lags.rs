@@ -1,0 +1,86 @@
+//! Persists the time at which this node last agreed with its peers in each remote site.
+//!
+//! That time bounds how much data would be lost with a site. Comparisons track it only in memory, so a
+//! node that restarted during a network partition would otherwise be unable to report it. The stored
+//! time may be out of date, which can only overestimate the replication lag.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_wire::SiteLag;
+
+use super::AntiEntropy;
+use crate::{
+    effect::outbox::Continuation,
+    runtime::context::Cx,
+    storage::{Write, metadata::Format, ring::META_AGREED_KEY},
+};
+
+const FORMAT: Format = Format {
+    magic: *b"QAGR",
+    version: 1,
+};
+/// The pause between two writes.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// For each other site, a unix time in milliseconds: all that was written before is in both sites.
+#[derive(Debug)]
+pub(crate) struct SiteLags {
+    agreed_ms: BTreeMap<String, u64>,
+    next: Instant,
+}
+
+impl SiteLags {
+    /// `stored` is the value on disk, if there is one. If it is damaged, the lags are unknown.
+    pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
+        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        Self {
+            agreed_ms: stored.and_then(parse).unwrap_or_default(),
+            next: now,
+        }
+    }
+
+    /// Returns each site's lag from this process's comparisons, or else the stored one. `now_ms` is the
+    /// cluster's time.
+    pub(crate) fn fill_in_stored_lags(
+        &self,
+        mut lags: Vec<SiteLag>,
+        now_ms: Option<u64>,
+    ) -> Vec<SiteLag> {
+        for lag in &mut lags {
+            let stored = || Some(now_ms?.saturating_sub(*self.agreed_ms.get(&lag.site)?) / 1_000);
+            lag.agreed_seconds_ago = lag.agreed_seconds_ago.or_else(stored);
+        }
+        lags
+    }
+
+    /// Stores the lags from time to time. It needs no timer: the comparisons wake the node often enough.
+    pub(crate) fn persist_if_due(&mut self, cx: &mut Cx<'_>, anti_entropy: &AntiEntropy) {
+        if cx.now.mono < self.next {
+            return;
+        }
+        self.next = cx.now.mono + PAUSE;
+        let Some(now_ms) = cx.cluster_time_ms() else {
+            return;
+        };
+        let mut agreed_ms = BTreeMap::new();
+        for lag in anti_entropy.site_lags(cx.cluster) {
+            let known = lag
+                .agreed_seconds_ago
+                .map(|age| now_ms.saturating_sub((age + 1) * 1_000));
+            let at_ms = known.max(self.agreed_ms.get(&lag.site).copied());
+            agreed_ms.extend(at_ms.map(|at_ms| (lag.site, at_ms)));
+        }
+        if agreed_ms.is_empty() || agreed_ms == self.agreed_ms {
+            return;
+        }
+        self.agreed_ms = agreed_ms;
+        let bytes = rmp_serde::to_vec(&self.agreed_ms).expect("names and numbers can be encoded");
+        let value = FORMAT.encode(|out| out.extend(bytes));
+        cx.out.persist(
+            vec![Write::meta(META_AGREED_KEY, value)],
+            Continuation::Nothing,
+        );
+    }
+}

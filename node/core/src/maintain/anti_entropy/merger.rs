@@ -1,0 +1,68 @@
+//! Merges records received through anti-entropy in batches, with one store read and one store write per
+//! batch.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    effect::event::Event,
+    model::gc_epoch::GcEpoch,
+    replica::{Caller, Done, Job, Merge},
+    runtime::context::Cx,
+    storage::{RecordKey, format},
+};
+
+/// A stored record with its key, and the GC epoch at which its sender has read it.
+pub(super) type SentRecord = (RecordKey, Bytes, GcEpoch);
+
+/// The received records that are not merged yet.
+#[derive(Debug, Default)]
+pub(super) struct Merger {
+    pub(super) waiting: VecDeque<SentRecord>,
+    open: usize,
+    /// How many records were refused.
+    pub(super) failed: u32,
+}
+
+impl Merger {
+    pub(super) fn is_idle(&self) -> bool {
+        self.open == 0 && self.waiting.is_empty()
+    }
+
+    /// Submits the next slice for `task`, if the last one is done.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, from: NodeId, task: u64) {
+        if self.open > 0 {
+            return;
+        }
+        cx.together(|cx| {
+            while self.open < cx.limits.slice_keys()
+                && let Some((key, bytes, gc_epoch)) = self.waiting.pop_front()
+            {
+                if gc_epoch < cx.replica.gc_epoch(key.token) {
+                    cx.send_gc_epoch(from, key.token);
+                }
+                if !cx.cluster.is_owned_here(&key) {
+                    // The ring has changed. Do not bring back a record that this node has given up.
+                    self.failed += 1;
+                } else if let Ok(record) = format::decode(&key, &bytes) {
+                    self.open += 1;
+                    let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
+                    cx.submit_for(Caller::Tree(task), &key, job);
+                } else {
+                    self.failed += 1;
+                    cx.out.event(Event::DamagedMessage { from });
+                }
+            }
+        });
+    }
+
+    /// Handles the end of one merge. Returns true if the record is stored.
+    pub(super) fn on_job_done(&mut self, done: &Done) -> bool {
+        let is_stored = matches!(done, Done::Stored { .. });
+        self.open = self.open.saturating_sub(1);
+        self.failed += u32::from(!is_stored);
+        is_stored
+    }
+}

@@ -1,0 +1,745 @@
+//! Keeps this node's in-memory Merkle trees consistent with its store.
+//!
+//! A leaf's hash is the *sum* of its records' hashes, so a completed write updates the leaf by adding
+//! the difference between the record's new and old hash. Leaf sums are stored together with the
+//! records, which lets a restart load the trees without reading the data (`persistence`).
+//!
+//! If there are no stored sums, a background scan builds the trees, and peers receive no hashes until
+//! it finishes. The scan then repeats indefinitely as an audit. It recomputes each leaf from the store,
+//! and so also detects records that the store has lost.
+//!
+//! Writes continue during a scan. To keep the result exact, a key that is being written, or was written
+//! after the scan began, contributes its last completed state instead of the scanned one.
+//!
+//! A corrupt record contributes a hash unique to this node, so that its leaf differs from every peer's.
+//! A leaf whose sum is uncertain is scanned again.
+
+mod persistence;
+mod saved;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, NodeUuid, Placement};
+
+use self::saved::{BATCH_LEAVES, Saved};
+use super::leaf_set::LeafSet;
+use crate::{
+    cluster::buckets::Catalogue,
+    message::BucketId,
+    model::{key::successor, versions::ContextKey},
+    replica::{Held, RecordChange, Replica, hash::Hasher},
+    storage::{
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket,
+        trie::{Depth, Span, Trie},
+    },
+};
+
+/// Maximum number of records in one page of a store scan.
+const PAGE_ITEMS: usize = 256;
+/// Maximum number of bytes in one page of a store scan.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The most keys that may be written during one scan.
+const TOUCHED_MAX: usize = 32_768;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reason {
+    /// The leaf has never been scanned.
+    First,
+    /// The leaf must be scanned because its hash was not saved before a restart, or lacks the records
+    /// of a new bucket.
+    Unread,
+    /// The hash of the leaf may be wrong.
+    Doubt,
+    /// The leaf is scanned by the routine background check of hashes against records.
+    Audit,
+}
+
+#[derive(Debug)]
+struct Scan {
+    depth: Depth,
+    ticket: Ticket,
+    reason: Reason,
+    /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
+    /// whole leaf.
+    span: Span,
+    /// The store key at which the requested page begins.
+    start: Bytes,
+    /// During a binary search for a damaged disk block: the range of leaves that contains the first
+    /// leaf whose records cannot be read.
+    search: Option<Span>,
+    /// The records of the current page, and those before it that are damaged, with their hashes.
+    found: BTreeMap<RecordKey, u64>,
+    /// Keys written since the page before, with the hashes of their latest states.
+    touched: BTreeMap<RecordKey, u64>,
+    /// If the first leaf has several pages: the last key of the earlier ones, and for each bucket the sum of
+    /// their records that are not in `found`. Writes keep it up to date.
+    passed: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
+    /// True between two pages of one leaf.
+    is_paused: bool,
+}
+
+/// How far a scan of Merkle leaves has got after one page of records.
+enum Reach {
+    /// The scan's first leaf has more records after this one.
+    Paused(RecordKey),
+    /// The scan searches for damage. This store command reads the next page.
+    Further(Command),
+    /// The scan has read all leaves below `end`, except the leaf `blind`, which the store could not list.
+    Through { end: u32, blind: Option<u32> },
+}
+
+impl Scan {
+    /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
+    /// no longer be exact, or would take too much memory.
+    fn track_write(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
+        if !(self.span.first..self.span.end).contains(&self.depth.leaf_of(record_key.token)) {
+            return true;
+        }
+        match &mut self.passed {
+            Some((last, sums)) if record_key <= last && !self.found.contains_key(record_key) => {
+                let sum = sums.entry(record_key.bucket).or_default();
+                *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
+                old.is_some()
+            }
+            Some(_) | None => {
+                self.touched.insert(record_key.clone(), new);
+                self.touched.len() <= TOUCHED_MAX
+            }
+        }
+    }
+
+    fn advance_past_page(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
+        let last = items.as_ref().ok().and_then(|items| items.last());
+        let search = match (last, self.search) {
+            (Some((last, _)), search) if more || search.is_some() => {
+                self.search = None;
+                let key = RecordKey::parse(last);
+                let end = key
+                    .as_ref()
+                    .map_or_else(|| self.depth.leaves(), |key| self.depth.leaf_of(key.token));
+                let Some(key) = key.filter(|_| end == self.span.first) else {
+                    return Reach::Through { end, blind: None };
+                };
+                self.start = successor(last);
+                return Reach::Paused(key);
+            }
+            (None, Some(search)) if items.is_ok() => Span {
+                first: middle(search),
+                ..search
+            },
+            (Some(_) | None, None) if items.is_ok() && !more => {
+                let end = self.span.end;
+                let blind = None;
+                return Reach::Through { end, blind };
+            }
+            // The page contains damage at an unknown place. Find the damaged leaf by binary search:
+            // list the first half of the span, and see whether that fails too.
+            (_, Some(search)) => Span {
+                end: middle(search),
+                ..search
+            },
+            (_, None) => Span {
+                first: RecordKey::parse(&self.start).map_or(0, |key| self.depth.leaf_of(key.token)),
+                end: self.span.end,
+            },
+        };
+        self.search = Some(search);
+        if search.end - search.first == 1 {
+            let end = search.end;
+            let blind = Some(search.first);
+            return Reach::Through { end, blind };
+        }
+        let before = Span {
+            end: middle(search),
+            ..search
+        };
+        Reach::Further(page_command(
+            self.ticket,
+            self.start.clone(),
+            self.depth.start_key(before.end),
+        ))
+    }
+}
+
+/// Returns the middle leaf of a range of at least two Merkle leaves.
+const fn middle(span: Span) -> u32 {
+    span.first + (span.end - span.first) / 2
+}
+
+/// What the Merkle tree's scan has found in one page of the store.
+#[derive(Debug, Default)]
+pub(crate) struct PageFindings {
+    /// The store command that reads the next page at once, in a search for damage.
+    pub(crate) next: Option<Command>,
+    /// Number of leaves whose hashes were wrong.
+    pub(crate) corrected: u64,
+    /// The leaves whose earlier hashes were wrong or in doubt.
+    pub(crate) distrusted: Option<Span>,
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
+    pub(crate) damaged: Vec<RecordKey>,
+    /// The records that a pass over all of them has read.
+    pub(crate) records: Vec<(RecordKey, Held)>,
+    /// True if the scan reached the end of the token space.
+    pub(crate) round: bool,
+}
+
+/// This node's Merkle trees: one for each replica count (placement) that a bucket uses.
+#[derive(Debug)]
+pub(crate) struct Forest {
+    /// The uuid of this node's data directory, and its boot counter.
+    life: (NodeUuid, u64),
+    depth: Depth,
+    hasher: Hasher,
+    tries: BTreeMap<Placement, Trie>,
+    /// The placement (replica count) of each bucket whose records the tries include.
+    placements: BTreeMap<BucketId, Placement>,
+    /// The dropped buckets that may have records. The tries include those that are in `placements`.
+    dropped: BTreeSet<BucketId>,
+    /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
+    /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
+    unknown_buckets: Option<(u64, LeafSet)>,
+    /// The initial scan has covered all Merkle leaves below this leaf number.
+    frontier: u32,
+    unread: LeafSet,
+    doubts: LeafSet,
+    /// The Merkle leaf at which the background check of hashes against records continues.
+    cursor: u32,
+    scan: Option<Scan>,
+    saved: Saved,
+}
+
+impl Forest {
+    pub(crate) fn new(
+        secret: &ContextKey,
+        me: NodeId,
+        life: (NodeUuid, u64),
+        depth: Depth,
+    ) -> Self {
+        Self {
+            life,
+            depth,
+            hasher: Hasher::new(secret, me),
+            tries: BTreeMap::new(),
+            placements: BTreeMap::new(),
+            dropped: BTreeSet::new(),
+            unknown_buckets: None,
+            frontier: 0,
+            unread: LeafSet::default(),
+            doubts: LeafSet::default(),
+            cursor: 0,
+            scan: None,
+            saved: Saved::default(),
+        }
+    }
+
+    pub(crate) const fn depth(&self) -> Depth {
+        self.depth
+    }
+
+    pub(crate) fn trie(&self, placement: Placement) -> Option<&Trie> {
+        self.tries.get(&placement)
+    }
+
+    pub(crate) fn hasher(&mut self) -> &mut Hasher {
+        &mut self.hasher
+    }
+
+    /// True once every leaf has been scanned.
+    pub(crate) const fn is_built(&self) -> bool {
+        self.frontier == self.depth.leaves()
+    }
+
+    /// True if replicas with the same records have the same trie: it is built, and has no dropped bucket.
+    pub(crate) fn is_comparable(&self, placement: Placement) -> bool {
+        let is_included = |bucket| self.placements.get(bucket) == Some(&placement);
+        self.is_built() && !self.dropped.iter().any(is_included)
+    }
+
+    /// Returns a dropped bucket that may still have records.
+    pub(crate) fn next_dropped_bucket(&self) -> Option<BucketId> {
+        self.dropped.first().copied()
+    }
+
+    /// Forgets a dropped bucket, after the delete of its last record has completed.
+    pub(crate) fn forget_bucket(&mut self, bucket: BucketId) {
+        self.dropped.remove(&bucket);
+        self.placements.remove(&bucket);
+    }
+
+    /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.is_built() && !self.has_leaves_to_scan() && self.unknown_buckets.is_none()
+    }
+
+    /// Returns true if the store command with this ticket belongs to the current scan.
+    pub(crate) fn is_waiting_for(&self, ticket: Ticket) -> bool {
+        let scan = self.scan.as_ref();
+        scan.is_some_and(|scan| scan.ticket == ticket && !scan.is_paused)
+    }
+
+    /// True while the store reads a page of records, and until the stored sums are loaded.
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_loading()
+    }
+
+    /// True if leaves wait to be scanned.
+    pub(crate) fn has_leaves_to_scan(&self) -> bool {
+        !self.is_built() || !self.unread.is_empty() || !self.doubts.is_empty()
+    }
+
+    pub(crate) const fn rescan_count(&self) -> usize {
+        self.unread.len() + self.doubts.len()
+    }
+
+    /// Marks a leaf to be scanned again.
+    pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
+        if self.is_loading() {
+            self.unread.insert(leaf);
+        } else if leaf < self.frontier {
+            self.doubts.insert(leaf);
+        }
+    }
+
+    /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
+    /// the audit is still reading will be ignored.
+    pub(crate) fn move_audit_to(&mut self, token: u64) {
+        self.cursor = self.depth.leaf_of(token);
+        self.scan.take_if(|scan| scan.reason == Reason::Audit);
+    }
+
+    /// The token at which the current pass over all records goes on.
+    pub(crate) fn next_token(&self) -> u64 {
+        let leaf = if self.is_built() {
+            self.cursor
+        } else {
+            self.frontier
+        };
+        self.depth.first_token(leaf).unwrap_or(0)
+    }
+
+    /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
+    /// another placement, and rescans the leaves that held records of an unknown bucket.
+    fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
+        self.follow_placements(catalogue);
+        let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
+        if let Some((_, leaves)) = self.unknown_buckets.take_if(known) {
+            self.scan = None;
+            let mut next = leaves.first_at_or_after(0);
+            while let Some(leaf) = next {
+                self.unread.insert(leaf);
+                next = leaves.first_at_or_after(leaf + 1);
+            }
+        }
+    }
+
+    /// Notes the dropped buckets. Begins to rebuild the tries if a bucket has another placement now.
+    fn follow_placements(&mut self, catalogue: &Catalogue) {
+        let included = self.placements.keys().copied();
+        self.dropped
+            .extend(included.filter(|id| catalogue.is_dropped(*id)));
+        let before = self.placements.len();
+        self.placements
+            .retain(|id, placement| stays_in_trie(catalogue, *id, *placement));
+        if self.placements.len() < before {
+            // The seal would look valid again once that bucket is dropped.
+            self.saved.void_seal();
+            // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
+            // because they must equal the hashes on disk.
+            self.unread = LeafSet::default();
+            self.doubts = LeafSet::default();
+            self.frontier = 0;
+            self.cursor = 0;
+            self.scan = None;
+        }
+    }
+
+    /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
+    /// if the bucket is unknown, or was dropped before the tries included it.
+    fn resolve_placement(
+        &mut self,
+        bucket: BucketId,
+        leaf: u32,
+        catalogue: &Catalogue,
+    ) -> Option<Placement> {
+        if catalogue.is_dropped(bucket) {
+            self.dropped.insert(bucket);
+            return self.placements.get(&bucket).copied();
+        }
+        if let Some(placement) = self.placements.get(&bucket) {
+            return Some(*placement);
+        }
+        let Some(placement) = catalogue.placement(bucket) else {
+            let unknown = || (catalogue.hash(), LeafSet::default());
+            self.unknown_buckets
+                .get_or_insert_with(unknown)
+                .1
+                .insert(leaf);
+            self.saved.outdated.insert(leaf);
+            return None;
+        };
+        self.placements.insert(bucket, placement);
+        Some(placement)
+    }
+
+    /// Updates the hash of the leaf that holds a changed record.
+    fn on_record_changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
+        let RecordChange { location, old, new } = change;
+        let record_key = &location.key;
+        let leaf = self.depth.leaf_of(record_key.token);
+        let is_readable = !matches!(old, Held::Unreadable);
+        let old = self.hasher.hash_record(record_key, old);
+        let new = self.hasher.hash_record(record_key, new);
+        // A scan that cannot follow the change begins again later.
+        self.scan
+            .take_if(|scan| !scan.track_write(record_key, is_readable.then_some(old), new));
+        if self.frontier <= leaf {
+            return;
+        }
+        if !is_readable {
+            // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
+            self.mark_for_rescan(leaf);
+        }
+        if let Some(placement) = self.resolve_placement(record_key.bucket, leaf, catalogue) {
+            let trie = self.tries.entry(placement).or_default();
+            trie.add(leaf, new.wrapping_sub(old));
+        } else {
+            self.saved.outdated.insert(leaf);
+        }
+    }
+
+    /// Starts the next scan, and returns its first store command. Leaves that may be wrong or were
+    /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
+    /// nothing to scan.
+    pub(crate) fn begin_scan(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
+        if self.is_scanning() {
+            return None;
+        }
+        if let Some(scan) = &mut self.scan {
+            scan.ticket = ticket;
+            scan.is_paused = false;
+            return Some(page_command(
+                ticket,
+                scan.start.clone(),
+                self.depth.start_key(scan.span.end),
+            ));
+        }
+        let all = |first| Span {
+            first,
+            end: self.depth.leaves(),
+        };
+        let unread = self
+            .unread
+            .first_at_or_after(0)
+            .map(|leaf| (Reason::Unread, leaf));
+        let again = || {
+            self.doubts
+                .first_at_or_after(0)
+                .map(|leaf| (Reason::Doubt, leaf))
+        };
+        let (reason, span) = match unread.or_else(again) {
+            Some((reason, first)) => {
+                let end = first + 1;
+                (reason, Span { first, end })
+            }
+            None if !self.is_built() => (Reason::First, self.limit_replaced(all(self.frontier))),
+            None if audit => (Reason::Audit, all(self.cursor)),
+            None => return None,
+        };
+        let start = self.depth.start_key(span.first);
+        let command = page_command(ticket, start.clone(), self.depth.start_key(span.end));
+        self.scan = Some(Scan {
+            depth: self.depth,
+            ticket,
+            reason,
+            span,
+            start,
+            search: None,
+            found: BTreeMap::new(),
+            touched: BTreeMap::new(),
+            passed: None,
+            is_paused: false,
+        });
+        Some(command)
+    }
+
+    /// Shortens a span so that one page replaces few sums. After a change of depth, a long run of leaves may
+    /// have sums and no records.
+    fn limit_replaced(&self, span: Span) -> Span {
+        let tries = self.tries.values();
+        let ends = tries.filter_map(|trie| trie.used(span).nth(BATCH_LEAVES));
+        let end = ends.map(|(leaf, _)| leaf).min().unwrap_or(span.end);
+        Span { end, ..span }
+    }
+
+    /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
+    pub(crate) fn on_page_scanned(
+        &mut self,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+        replica: &Replica,
+        catalogue: &Catalogue,
+    ) -> PageFindings {
+        let mut progress = PageFindings::default();
+        let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
+            return progress;
+        };
+        if let Ok(items) = items {
+            for (store_key, value) in items {
+                self.inspect_record(
+                    &mut open,
+                    store_key,
+                    value,
+                    replica,
+                    catalogue,
+                    &mut progress,
+                );
+            }
+        }
+        let (end, blind) = match open.advance_past_page(items, more) {
+            Reach::Paused(last) => {
+                self.pause_within_leaf(&mut open, last, replica);
+                self.scan = Some(open);
+                return progress;
+            }
+            Reach::Further(command) => {
+                progress.next = Some(command);
+                self.scan = Some(open);
+                return progress;
+            }
+            Reach::Through { end, blind } => (end, blind),
+        };
+        let span = Span {
+            first: open.span.first,
+            end,
+        };
+        let reason = open.reason;
+        let corrected = self.replace_leaf_hashes(open, span, blind, replica, catalogue);
+        match reason {
+            Reason::First => {
+                self.frontier = end;
+                self.cursor = 0;
+            }
+            Reason::Unread => {}
+            Reason::Doubt => progress.corrected = corrected,
+            Reason::Audit => {
+                progress.corrected = corrected;
+                self.cursor = end % self.depth.leaves();
+            }
+        }
+        progress.round =
+            end == self.depth.leaves() && matches!(reason, Reason::First | Reason::Audit);
+        let was_in_doubt = matches!(reason, Reason::First | Reason::Doubt);
+        progress.distrusted = (was_in_doubt || progress.corrected > 0).then_some(span);
+        self.unread.remove_span(span);
+        self.doubts.remove_span(span);
+        progress
+    }
+
+    fn inspect_record(
+        &mut self,
+        scan: &mut Scan,
+        store_key: &Bytes,
+        value: &Bytes,
+        replica: &Replica,
+        catalogue: &Catalogue,
+        told: &mut PageFindings,
+    ) {
+        let Some(record_key) = RecordKey::parse(store_key) else {
+            return;
+        };
+        let held = replica.decode_with_cache(&(&record_key).into(), value);
+        let hash = self.hasher.hash_record(&record_key, &held);
+        if catalogue.is_dropped(record_key.bucket) {
+            scan.found.insert(record_key, hash);
+            return;
+        }
+        let is_single = matches!(scan.reason, Reason::Unread | Reason::Doubt);
+        if !is_single {
+            told.records.push((record_key.clone(), held.clone()));
+        }
+        if !is_single && held.is_suspect() {
+            told.damaged.push(record_key.clone());
+        }
+        scan.found.insert(record_key, hash);
+    }
+
+    /// Returns the hashes of the records that a scan has not summed up yet, as of now.
+    fn take_record_hashes(
+        &mut self,
+        open: &mut Scan,
+        span: Span,
+        replica: &Replica,
+    ) -> BTreeMap<RecordKey, u64> {
+        let mut states = std::mem::take(&mut open.found);
+        states.append(&mut open.touched);
+        states.retain(|record_key, _| {
+            (span.first..span.end).contains(&self.depth.leaf_of(record_key.token))
+        });
+        // For a key with a write in progress, hash its last completed state. The scan may have read
+        // either state.
+        for (record_key, held) in replica.active_durable_states(self.depth.tokens(span)) {
+            let is_passed = open
+                .passed
+                .as_ref()
+                .is_some_and(|(last, _)| record_key <= last);
+            if !is_passed || states.contains_key(record_key) {
+                states.insert(
+                    record_key.clone(),
+                    self.hasher.hash_record(record_key, held),
+                );
+            }
+        }
+        states
+    }
+
+    /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
+    /// does not grow with a collection. Later pages will show what was written to later keys.
+    fn pause_within_leaf(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
+        let first = scan.span.first;
+        let states = self.take_record_hashes(
+            scan,
+            Span {
+                first,
+                end: first + 1,
+            },
+            replica,
+        );
+        let mut sums = scan.passed.take().map(|(_, sums)| sums).unwrap_or_default();
+        for (record_key, hash) in states
+            .into_iter()
+            .filter(|(record_key, _)| *record_key <= last)
+        {
+            // The write that repairs a damaged record may not know what the scan has read.
+            if hash == self.hasher.hash_damaged_record(&record_key) {
+                scan.found.insert(record_key, hash);
+            } else {
+                let sum = sums.entry(record_key.bucket).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        scan.passed = Some((last, sums));
+        scan.is_paused = true;
+    }
+
+    /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
+    /// were wrong.
+    fn replace_leaf_hashes(
+        &mut self,
+        mut open: Scan,
+        span: Span,
+        blind: Option<u32>,
+        replica: &Replica,
+        catalogue: &Catalogue,
+    ) -> u64 {
+        let states = self
+            .take_record_hashes(&mut open, span, replica)
+            .into_iter();
+        let depth = self.depth;
+        let states = states
+            .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
+        let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
+        let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
+        let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
+        for (leaf, bucket, hash) in states.chain(passed) {
+            if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
+                && hash != 0
+            {
+                let leaves = sums.entry(placement).or_default();
+                let sum = leaves.entry(leaf).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        for placement in sums.keys() {
+            self.tries.entry(*placement).or_default();
+        }
+        if let Some(leaf) = blind {
+            let hash = self.hasher.hash_unreadable_leaf(leaf);
+            for placement in self.tries.keys() {
+                let leaves = sums.entry(*placement).or_default();
+                let sum = leaves.entry(leaf).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        let none = BTreeMap::new();
+        let mut wrong = 0;
+        for (placement, trie) in &mut self.tries {
+            let right = sums.get(placement).unwrap_or(&none);
+            let gone: Vec<u32> = trie
+                .used(span)
+                .map(|(leaf, _)| leaf)
+                .filter(|leaf| !right.contains_key(leaf))
+                .collect();
+            let gone = gone.into_iter().map(|leaf| (leaf, 0));
+            for (leaf, sum) in right.iter().map(|(leaf, sum)| (*leaf, *sum)).chain(gone) {
+                if trie.leaf(leaf) != sum {
+                    wrong += 1;
+                    trie.set(leaf, sum);
+                    self.saved.outdated.insert(leaf);
+                }
+            }
+        }
+        wrong
+    }
+
+    /// Checks the Merkle trees against the given records, which must be all stored records. Describes a
+    /// difference, if there is one.
+    pub(crate) fn find_mismatch(
+        &self,
+        secret: &ContextKey,
+        me: NodeId,
+        objects: &[(Bytes, Bytes)],
+        catalogue: &Catalogue,
+    ) -> Option<String> {
+        let mut hasher = Hasher::new(secret, me);
+        let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
+        for (store_key, value) in objects {
+            let key = RecordKey::parse(store_key)?;
+            let placement = match self.placements.get(&key.bucket) {
+                _ if !catalogue.is_dropped(key.bucket) => catalogue.placement(key.bucket)?,
+                Some(placement) => *placement,
+                None => continue,
+            };
+            let hash = hasher.hash_record(&key, &Held::decode(&key, value));
+            right
+                .entry(placement)
+                .or_default()
+                .add(self.depth.leaf_of(key.token), hash);
+        }
+        let empty = Trie::default();
+        let all = self.depth.all();
+        let placements: BTreeSet<&Placement> = self.tries.keys().chain(right.keys()).collect();
+        placements.into_iter().find_map(|placement| {
+            let ours = self.tries.get(placement).unwrap_or(&empty);
+            let right = right.get(placement).unwrap_or(&empty);
+            let mut leaves = ours.used(all).chain(right.used(all));
+            let is_wrong =
+                |leaf| ours.leaf(leaf) != right.leaf(leaf) && !self.unread.contains(leaf);
+            let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
+            let is = ours.leaf(leaf);
+            let should = right.leaf(leaf);
+            Some(format!(
+                "leaf {leaf} of {placement} is {is:x}, stored is {should:x}"
+            ))
+        })
+    }
+}
+
+/// True if a bucket's records still belong in the trie of `placement`. Those of a dropped bucket leave it one
+/// by one, as they are deleted.
+fn stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) -> bool {
+    catalogue.is_dropped(bucket) || catalogue.placement(bucket) == Some(placement)
+}
+
+fn page_command(ticket: Ticket, start: Bytes, end: Bytes) -> Command {
+    Command::Scan {
+        ticket,
+        table: Table::Objects,
+        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
+    }
+}
+
+#[cfg(test)]
+mod tests;

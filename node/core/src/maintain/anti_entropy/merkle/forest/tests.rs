@@ -1,0 +1,336 @@
+//! Tests the Merkle tree's scans during concurrent writes, and with damage that prevents listing keys.
+
+use std::collections::BTreeMap;
+
+use quorate_ring::{NodeUuid, Placement};
+use quorate_wire::BucketOptions;
+
+use super::*;
+use crate::cluster::buckets::tests::ring_for;
+use crate::{
+    model::{
+        limits::Limits,
+        versions::{Actor, Dot, ModeState, OpId, Sibling, VersionSet, VersionVector},
+    },
+    storage::{
+        RecordKey, Unreadable,
+        format::{self, Record},
+        gc_epochs::GcEpochs,
+        identity::{Identity, Incarnations},
+    },
+};
+
+const BUCKET: &str = "carts";
+
+/// The stored records, and the key that the disk cannot read.
+#[derive(Default)]
+struct Disk {
+    records: BTreeMap<Bytes, Bytes>,
+    unreadable: Option<Bytes>,
+}
+
+impl Disk {
+    /// Returns a page of the simulated disk, and whether more follows. The page ends before an
+    /// unreadable key; the scan fails if it begins at that key.
+    fn scan(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+        items_max: usize,
+    ) -> Result<(Vec<(Bytes, Bytes)>, bool), Unreadable> {
+        let range = self.records.range(start.clone()..);
+        let mut range = range.take_while(|(key, _)| end.is_empty() || *key < end);
+        let mut items = Vec::new();
+        for (key, value) in range.by_ref() {
+            if items_max <= items.len() {
+                return Ok((items, true));
+            }
+            if self.unreadable.as_ref() == Some(key) {
+                if items.is_empty() {
+                    let reason = "damaged".to_owned();
+                    return Err(Unreadable { reason });
+                }
+                return Ok((items, true));
+            }
+            items.push((key.clone(), value.clone()));
+        }
+        Ok((items, false))
+    }
+}
+
+struct ForestFixture {
+    disk: Disk,
+    forest: Forest,
+    replica: Replica,
+    catalogue: Catalogue,
+    secret: ContextKey,
+    tickets: u64,
+}
+
+fn record(n: u64) -> Record {
+    let uuid = NodeUuid::new(7);
+    let dot = Dot {
+        actor: Actor { uuid, epoch: 1 },
+        n,
+    };
+    let sibling = Sibling {
+        value: Some(Bytes::from(format!("{n:0>100}"))),
+        op: OpId {
+            principal: 1,
+            id: u128::from(n),
+        },
+        request_hash: 1,
+        renewed_at_ms: 0,
+        written_at_ms: 1,
+        expires_at_ms: None,
+        content_type: None,
+    };
+    let mut vector = VersionVector::new();
+    vector.insert(dot);
+    let parts = VersionSet::from_parts(
+        ModeState::Siblings,
+        vec![(dot, sibling)],
+        vector,
+        <_>::default(),
+    );
+    let version_set = parts.expect("the version vector covers the version");
+    Record::of(version_set)
+}
+
+impl ForestFixture {
+    fn new() -> Self {
+        let secret = ContextKey::new([1; 32]);
+        let identity = Identity {
+            cluster: 1,
+            node: NodeId::new(1),
+            uuid: NodeUuid::new(7),
+            boot: 1,
+            starts: 1,
+            lease_start: 1,
+            lease_end: 1_000,
+            rebuilding: false,
+            incarnations: Incarnations::default(),
+        };
+        let mut catalogue = Catalogue::founding(3);
+        let me = identity.node;
+        let options = BucketOptions::default();
+        catalogue
+            .create(me, BUCKET, &options, &ring_for(3))
+            .unwrap();
+        let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
+        forest.load_hash_page(&Ok(Vec::new()), false, &catalogue);
+        Self {
+            disk: Disk::default(),
+            forest,
+            replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default()),
+            catalogue,
+            secret,
+            tickets: 0,
+        }
+    }
+
+    fn record_key(&self, token: u64) -> RecordKey {
+        RecordKey {
+            token,
+            bucket: self.catalogue.find(BUCKET).unwrap().id,
+            key: Bytes::copy_from_slice(&token.to_be_bytes()),
+        }
+    }
+
+    /// Writes a record to the simulated disk, and tells the Merkle forest about it only if `told`.
+    fn put(&mut self, token: u64, n: u64, told: bool) {
+        let record_key = self.record_key(token);
+        let value = format::encode(&record_key, &record(n));
+        let key = record_key.store_key();
+        let new = Held::decode(&record_key, &value);
+        let unreadable = self.disk.unreadable.take_if(|damaged| *damaged == key);
+        let old = match self.disk.records.insert(key, value) {
+            Some(_) if unreadable.is_some() => Held::Unreadable,
+            None => Held::Absent,
+            Some(old) => Held::decode(&record_key, &old),
+        };
+        if told {
+            let change = RecordChange {
+                location: (&record_key).into(),
+                old,
+                new,
+            };
+            self.forest.on_record_changed(&change, &self.catalogue);
+        }
+    }
+
+    fn stored(&mut self, token: u64) -> &mut Bytes {
+        let key = self.record_key(token).store_key();
+        self.disk.records.get_mut(&key).expect("it was written")
+    }
+
+    /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
+    fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
+        let Command::Scan { ticket, bounds, .. } = command else {
+            unreachable!("a forest only scans")
+        };
+        let page = self.disk.scan(&bounds.start, &bounds.end, bounds.items_max);
+        between(self);
+        let more = page.as_ref().is_ok_and(|(_, more)| *more);
+        let items = page.map(|(items, _)| items);
+        self.forest
+            .on_page_scanned(ticket, &items, more, &self.replica, &self.catalogue)
+    }
+
+    /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
+    fn round(&mut self) -> (u64, u64) {
+        let mut pages = 0;
+        let mut corrected = 0;
+        loop {
+            self.tickets += 1;
+            let mut next = self.forest.begin_scan(Ticket(self.tickets), true);
+            let mut over = false;
+            while let Some(command) = next {
+                pages += 1;
+                let progress = self.page(command, |_| {});
+                corrected += progress.corrected;
+                over |= progress.round;
+                next = progress.next;
+            }
+            if over {
+                return (pages, corrected);
+            }
+        }
+    }
+
+    fn check(&self) {
+        let (items, _) = self
+            .disk
+            .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
+            .unwrap();
+        let differs =
+            self.forest
+                .find_mismatch(&self.secret, NodeId::new(1), &items, &self.catalogue);
+        assert_eq!(differs, None);
+    }
+}
+
+/// Tokens from the whole space, some in the same leaf.
+fn tokens() -> impl Iterator<Item = u64> + Clone {
+    (0..600_u64).map(|n| (n % 300) << 55 | (n / 300) << 3)
+}
+
+#[test]
+fn what_is_stored_is_built_and_then_kept_in_step() {
+    let mut fixture = ForestFixture::new();
+    for (n, token) in (1..).zip(tokens()) {
+        fixture.put(token, n, false);
+    }
+    assert!(!fixture.forest.is_built());
+    fixture.round();
+    assert!(fixture.forest.is_up_to_date());
+    fixture.check();
+    for (n, token) in (1_000..).zip(tokens().step_by(7)) {
+        fixture.put(token, n, true);
+    }
+    fixture.check();
+    assert_eq!(fixture.round().1, 0, "the audit finds nothing to correct");
+}
+
+#[test]
+fn writes_beside_a_scan_are_counted_once() {
+    for told_late in [false, true] {
+        let mut fixture = ForestFixture::new();
+        for (n, token) in (1..).zip(tokens()) {
+            fixture.put(token, n, false);
+        }
+        let mut tokens = tokens().cycle();
+        let mut n = 1_000;
+        for round in 0..20 {
+            fixture.tickets += 1;
+            let next = fixture.forest.begin_scan(Ticket(fixture.tickets), true);
+            let mut next = next.or_else(|| panic!("round {round} has nothing to scan"));
+            while let Some(command) = next {
+                let mut several = || {
+                    n += 1;
+                    (tokens.nth(13).unwrap(), n)
+                };
+                let before = several();
+                let between = several();
+                if !told_late {
+                    fixture.put(before.0, before.1, true);
+                }
+                let built = fixture.forest.is_built();
+                let progress = fixture.page(command, |fixture| {
+                    fixture.put(between.0, between.1, true);
+                });
+                assert!(!built || progress.corrected == 0, "all of it is right");
+                next = progress.next;
+            }
+        }
+        assert!(fixture.forest.is_built());
+        fixture.check();
+    }
+}
+
+#[test]
+fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
+    let mut fixture = ForestFixture::new();
+    for (n, token) in (1..).zip(tokens()) {
+        fixture.put(token, n, false);
+    }
+    fixture.round();
+    let lost = fixture.record_key(5 << 55).store_key();
+    fixture.disk.records.remove(&lost);
+    let rotten = fixture.stored(7 << 55);
+    *rotten = rotten.slice(1..);
+    fixture.put(9 << 55, 5_000, false);
+    assert_eq!(fixture.round().1, 3);
+    fixture.check();
+    let absent = Trie::default();
+    let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
+    assert_ne!(
+        trie.leaf(Depth::MIN.leaf_of(7 << 55)),
+        0,
+        "unreadable is not absent"
+    );
+}
+
+#[test]
+fn the_sums_of_a_dropped_bucket_are_no_errors() {
+    let mut fixture = ForestFixture::new();
+    for (n, token) in (1..).zip(tokens()) {
+        fixture.put(token, n, false);
+    }
+    fixture.round();
+    fixture.catalogue.drop_bucket(BUCKET).unwrap();
+    assert_eq!(fixture.round().1, 0);
+    fixture.check();
+}
+
+#[test]
+fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
+    let mut fixture = ForestFixture::new();
+    for (n, token) in (1..).zip(tokens()) {
+        fixture.put(token, n, false);
+    }
+    fixture.round();
+    let leaf = Depth::MIN.leaf_of(200 << 55);
+    let sound = fixture
+        .forest
+        .trie(Placement::new(3))
+        .map(|trie| trie.leaf(leaf));
+    fixture.disk.unreadable = Some(fixture.record_key(200 << 55).store_key());
+    let (pages, corrected) = fixture.round();
+    assert_eq!(corrected, 1);
+    assert!(pages < 60, "{pages}");
+    let blind = fixture
+        .forest
+        .trie(Placement::new(3))
+        .map(|trie| trie.leaf(leaf));
+    assert!(blind != sound && blind != Some(0));
+    fixture.put(200 << 55, 7_000, true);
+    let doubts = &fixture.forest.doubts;
+    assert_eq!(
+        (doubts.first_at_or_after(0), doubts.len()),
+        (Some(leaf), 1),
+        "its old sum is not known"
+    );
+    fixture.round();
+    fixture.check();
+}

@@ -1,0 +1,294 @@
+//! Transfers differing records in pages while the comparison continues to search for more.
+//!
+//! A congestion *window* limits the number of pages in flight. It grows with each fast response, and
+//! drops to one after a slow response. This keeps a high-latency link busy without causing queueing and
+//! timeouts on a low-bandwidth link.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use super::{
+    merger::{Merger, SentRecord},
+    request::{PendingRequest, SessionStats, first_timeout},
+};
+use crate::{
+    message::{
+        ReplicaState, RpcId,
+        anti_entropy::{BatchLimits, TreeMessage},
+    },
+    model::gc_epoch::GcEpoch,
+    replica::{Caller, Done, Held, Job},
+    runtime::context::Cx,
+    storage::RecordKey,
+};
+
+/// The most pages on their way.
+const WINDOW_MAX: usize = 4;
+/// The keys in the first request for records, whose sizes are not known yet.
+const FIRST_PULL_KEYS: usize = 64;
+
+/// The records that were moved. Their mean size predicts how many more fit into a page, so that few are read
+/// in vain.
+#[derive(Debug, Default)]
+struct RecordSizes {
+    count: usize,
+    bytes: usize,
+}
+
+impl RecordSizes {
+    const fn record(&mut self, record: &Bytes) {
+        self.count += 1;
+        self.bytes = self.bytes.saturating_add(record.len());
+    }
+
+    /// Returns how many records probably fit into `room` bytes; `None` until a record is known.
+    fn records_that_fit(&self, room: usize) -> Option<usize> {
+        let mean = self.bytes.checked_div(self.count)?;
+        Some(room / (mean + 1) + 1)
+    }
+}
+
+/// The records that one comparison has yet to pull or push.
+#[derive(Debug)]
+pub(super) struct Mover {
+    peer: NodeId,
+    /// The id of the session, to which the replica returns the results of the jobs.
+    task: u64,
+    limits: BatchLimits,
+    sizes: RecordSizes,
+    pulls: VecDeque<RecordKey>,
+    /// The pulled keys that are pushed afterwards, so that the peer gets the merged record.
+    returns: BTreeSet<RecordKey>,
+    merger: Merger,
+    pushes: VecDeque<RecordKey>,
+    /// The keys that the replica reads for the next page to push.
+    reading: BTreeSet<RecordKey>,
+    page: Vec<SentRecord>,
+    page_bytes: usize,
+    asked: Vec<PendingRequest>,
+    window: usize,
+    is_push_refused: bool,
+}
+
+impl Mover {
+    pub(super) fn new(peer: NodeId, task: u64, limits: BatchLimits) -> Self {
+        Self {
+            peer,
+            task,
+            limits,
+            sizes: RecordSizes::default(),
+            pulls: VecDeque::new(),
+            returns: BTreeSet::new(),
+            merger: Merger::default(),
+            pushes: VecDeque::new(),
+            reading: BTreeSet::new(),
+            page: Vec::new(),
+            page_bytes: 0,
+            asked: Vec::new(),
+            window: 1,
+            is_push_refused: false,
+        }
+    }
+
+    /// Queues keys that differ. `pulls` must be in ascending order.
+    pub(super) fn enqueue(&mut self, pulls: Vec<RecordKey>, pushes: Vec<RecordKey>) {
+        for key in pushes {
+            if pulls.binary_search(&key).is_ok() {
+                self.returns.insert(key);
+            } else {
+                self.pushes.push_back(key);
+            }
+        }
+        self.pulls.extend(pulls);
+    }
+
+    /// True if so few keys wait that the comparison should look for more.
+    pub(super) fn has_room(&self) -> bool {
+        self.pulls.len() + self.pushes.len() < WINDOW_MAX * self.limits.batch_keys
+    }
+
+    /// True if all records have moved, or were refused.
+    pub(super) fn is_idle(&self) -> bool {
+        self.pulls.is_empty()
+            && self.pushes.is_empty()
+            && self.reading.is_empty()
+            && self.page.is_empty()
+            && self.asked.is_empty()
+            && self.merger.is_idle()
+    }
+
+    pub(super) const fn has_refusals(&self) -> bool {
+        self.is_push_refused || self.merger.failed > 0
+    }
+
+    /// Returns when a request must be repeated.
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.asked.iter().map(|asked| asked.until).min()
+    }
+
+    pub(super) fn expects_reply(&self, id: RpcId) -> bool {
+        self.asked.iter().any(|asked| asked.rpc == id)
+    }
+
+    /// Returns the request that has this id, which is answered now.
+    pub(super) fn take_request(&mut self, id: RpcId) -> Option<PendingRequest> {
+        let at = self.asked.iter().position(|asked| asked.rpc == id)?;
+        Some(self.asked.remove(at))
+    }
+
+    /// Goes on with the pages that have begun. Fails if the peer does not answer.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Cx<'_>,
+        tally: &mut SessionStats,
+    ) -> Result<(), &'static str> {
+        self.merger.advance(cx, self.peer, self.task);
+        if self.pulls.is_empty() && self.asked.is_empty() && self.merger.is_idle() {
+            // The records of these keys were refused before they reached the replica.
+            self.pushes.extend(std::mem::take(&mut self.returns));
+        }
+        self.asked
+            .iter_mut()
+            .try_for_each(|asked| asked.repeat_if_due(cx, tally))
+    }
+
+    /// Begins as many pages as the window allows, and reads one ahead.
+    pub(super) fn begin_pages(&mut self, cx: &mut Cx<'_>, tally: &mut SessionStats) {
+        let BatchLimits {
+            batch_keys,
+            batch_bytes,
+            ..
+        } = self.limits;
+        while self.asked.len() < self.window {
+            let is_complete =
+                self.is_page_full() || (self.pushes.is_empty() && !self.page.is_empty());
+            let message = if is_complete && self.reading.is_empty() {
+                self.page_bytes = 0;
+                let records = std::mem::take(&mut self.page);
+                TreeMessage::Push { records }
+            } else if !self.pulls.is_empty() && self.merger.waiting.is_empty() {
+                let fitting = self
+                    .sizes
+                    .records_that_fit(batch_bytes)
+                    .unwrap_or(FIRST_PULL_KEYS);
+                let count = fitting.min(batch_keys).min(self.pulls.len());
+                let record_keys = self.pulls.drain(..count).collect();
+                TreeMessage::Pull { record_keys }
+            } else {
+                break;
+            };
+            self.asked
+                .push(PendingRequest::ask(cx, self.peer, message, tally));
+        }
+        if self.reading.is_empty() && !self.is_page_full() {
+            let fitting = self
+                .sizes
+                .records_that_fit(batch_bytes - self.page_bytes)
+                .unwrap_or(1);
+            let wanted = fitting.min(batch_keys - self.page.len());
+            let count = wanted.min(cx.limits.slice_keys()).min(self.pushes.len());
+            self.reading.extend(self.pushes.drain(..count));
+            cx.together(|cx| {
+                for key in &self.reading {
+                    cx.submit_for(Caller::Tree(self.task), key, Job::Read);
+                }
+            });
+        }
+    }
+
+    const fn is_page_full(&self) -> bool {
+        self.page_bytes >= self.limits.batch_bytes || self.page.len() >= self.limits.batch_keys
+    }
+
+    /// Handles the answer to a page's request.
+    pub(super) fn on_reply(
+        &mut self,
+        cx: &Cx<'_>,
+        asked: PendingRequest,
+        answer: TreeMessage,
+        tally: &mut SessionStats,
+    ) -> Result<(), &'static str> {
+        let is_quick = cx.now.mono.since(asked.sent) < first_timeout(cx, self.peer) / 2;
+        self.window = if is_quick {
+            WINDOW_MAX.min(self.window + 1)
+        } else {
+            1
+        };
+        match (asked.message, answer) {
+            (TreeMessage::Pull { record_keys }, TreeMessage::Pulled { records }) => {
+                self.on_pulled(record_keys, records, tally)
+            }
+            (TreeMessage::Push { records }, TreeMessage::Pushed { failed }) => {
+                let stored = (records.len() as u64).saturating_sub(failed.into());
+                self.is_push_refused |= failed > 0;
+                tally.moved_keys += stored;
+                tally.behind = tally.behind.saturating_sub(stored);
+                Ok(())
+            }
+            _ => Err("an answer of the wrong kind"),
+        }
+    }
+
+    fn on_pulled(
+        &mut self,
+        wanted: Vec<RecordKey>,
+        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
+        tally: &mut SessionStats,
+    ) -> Result<(), &'static str> {
+        let mut missing = BTreeSet::from_iter(wanted);
+        let before = missing.len();
+        for (key, state, gc_epoch) in records.into_iter().filter(|(key, ..)| missing.remove(key)) {
+            if let ReplicaState::Present(bytes) = state {
+                self.sizes.record(&bytes);
+                self.merger.waiting.push_back((key, bytes, gc_epoch));
+            } else if !self.queue_push_after_pull(&key) {
+                // The record is gone or unreadable since it was listed. The next pass finds what remains.
+                tally.behind = tally.behind.saturating_sub(1);
+            }
+        }
+        if missing.len() == before {
+            return Err("the peer has none of the records");
+        }
+        self.pulls.extend(missing);
+        Ok(())
+    }
+
+    /// Queues the push of a key whose pull has ended. Returns false if it needs none.
+    fn queue_push_after_pull(&mut self, key: &RecordKey) -> bool {
+        let returns = self.returns.remove(key);
+        self.pushes.extend(returns.then(|| key.clone()));
+        returns
+    }
+
+    /// Handles the end of a job of the replica: the merge of a pulled record, or the read of one to push.
+    pub(super) fn on_job_done(
+        &mut self,
+        key: &RecordKey,
+        done: &Done,
+        gc_epoch: GcEpoch,
+        tally: &mut SessionStats,
+    ) {
+        if !self.reading.remove(key) {
+            let is_stored = self.merger.on_job_done(done);
+            let is_repaired = !self.queue_push_after_pull(key) && is_stored;
+            tally.moved_keys += u64::from(is_stored);
+            tally.behind = tally.behind.saturating_sub(is_repaired.into());
+        } else if let Done::Read(Held::Present(stored)) = done {
+            self.sizes.record(&stored.bytes);
+            if self.is_page_full() {
+                // Records that were read beside this one have filled the page.
+                return self.pushes.push_front(key.clone());
+            }
+            self.page_bytes += stored.bytes.len();
+            self.page
+                .push((key.clone(), stored.bytes.clone(), gc_epoch));
+        } else if let Done::Read(_) = done {
+            tally.behind = tally.behind.saturating_sub(1);
+        } else {
+            self.is_push_refused = true;
+        }
+    }
+}

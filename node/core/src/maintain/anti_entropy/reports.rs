@@ -1,0 +1,100 @@
+//! Reports how far this node has diverged from its peers, and handles repair requests from operators.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::SiteLag;
+
+use super::{AntiEntropy, Pair, layout::PairKey};
+use crate::{
+    cluster::Cluster,
+    message::{
+        Class, Message, RpcId,
+        anti_entropy::{PairReport, Roots, TreeMessage},
+    },
+    runtime::context::Cx,
+};
+
+impl AntiEntropy {
+    pub(super) fn on_roots_request(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        compare: bool,
+    ) {
+        let now = cx.now.mono;
+        if compare {
+            self.repair_seq += 1;
+            for pair in self.pairs.values_mut() {
+                pair.next = now;
+                pair.after_failure.reset();
+            }
+            self.next_tick = now;
+        }
+        let body = TreeMessage::Roots(Roots {
+            ready: self.is_ready() && cx.replica.hints().is_complete(),
+            hints: cx.replica.hints().count() as u64,
+            repair_seq: self.repair_seq,
+            pairs: self.pair_reports(cx.cluster.me, now),
+        });
+        cx.out
+            .send(from, Class::Control, Message::Tree { id, body });
+    }
+
+    /// The state of synchronisation with each peer.
+    pub(crate) fn pair_reports(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
+        let report = |((peer, placement), pair): (&PairKey, &Pair)| {
+            let domain = self.layout.shared_leaves((*peer, *placement));
+            let trie = self.forest.trie(*placement);
+            let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
+            PairReport {
+                peer: *peer,
+                placement: *placement,
+                root: trie.map_or(0, |trie| trie.sum_within(self.forest.depth().all(), domain)),
+                leads: me < *peer,
+                repair_seq: pair.repair_seq,
+                agreed_ms_ago: pair.agreed.map(ago),
+                behind_keys: pair.behind,
+                moved_keys: pair.moved_keys,
+                moved_bytes: pair.moved_bytes,
+                trouble: pair.trouble.to_owned(),
+            }
+        };
+        self.pairs.iter().map(report).collect()
+    }
+
+    /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
+    /// During a network partition, each side must know this by itself.
+    pub(super) fn record_peer_agreement(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
+        let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
+        let uptime = cx.now.mono.since(cx.cluster.started);
+        if let (Some(pair), Some(after_start)) =
+            (self.pairs.get_mut(&pair), uptime.checked_sub(age))
+        {
+            pair.agreed = pair.agreed.max(Some(cx.cluster.started + after_start));
+        }
+    }
+
+    /// Returns how far this node and its partners in each other site may differ.
+    pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
+        let mut sites: BTreeMap<&str, Vec<&Pair>> = BTreeMap::new();
+        for ((peer, _), pair) in self
+            .pairs
+            .iter()
+            .filter(|((peer, _), _)| cluster.is_in_remote_site(*peer))
+        {
+            sites.entry(cluster.site_of(*peer)).or_default().push(pair);
+        }
+        let lag = |(site, pairs): (&str, Vec<&Pair>)| {
+            let oldest = pairs.iter().map(|pair| pair.agreed).min().flatten();
+            SiteLag {
+                site: site.to_owned(),
+                agreed_seconds_ago: oldest.map(|agreed| cluster.now.mono.since(agreed).as_secs()),
+                behind_keys: pairs.iter().map(|pair| pair.behind).sum(),
+            }
+        };
+        sites.into_iter().map(lag).collect()
+    }
+}

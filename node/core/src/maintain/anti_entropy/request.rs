@@ -1,0 +1,87 @@
+//! An outstanding anti-entropy request, which is retransmitted if the peer does not respond.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use super::answer::send;
+use crate::{
+    message::{RpcId, anti_entropy::TreeMessage},
+    runtime::context::Cx,
+};
+
+/// How often an unanswered request is sent before its comparison fails.
+const TRIES_MAX: u32 = 4;
+
+/// Counts the keys that one comparison has found to differ, and what it has transferred.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SessionStats {
+    pub(super) moved_keys: u64,
+    pub(super) moved_bytes: u64,
+    /// Number of keys that differed and are not known to be repaired.
+    pub(super) behind: u64,
+    pub(super) passes: u8,
+}
+
+/// A request without an answer.
+#[derive(Debug)]
+pub(super) struct PendingRequest {
+    peer: NodeId,
+    pub(super) rpc: RpcId,
+    pub(super) message: TreeMessage,
+    pub(super) sent: Instant,
+    pub(super) until: Instant,
+    tries: u32,
+}
+
+impl PendingRequest {
+    pub(super) fn ask(
+        cx: &mut Cx<'_>,
+        peer: NodeId,
+        message: TreeMessage,
+        tally: &mut SessionStats,
+    ) -> Self {
+        let now = cx.now.mono;
+        let rpc = cx.out.new_handle().first_rpc_id();
+        let mut request = Self {
+            peer,
+            rpc,
+            message,
+            sent: now,
+            until: now,
+            tries: 0,
+        };
+        request.send(cx, tally);
+        request
+    }
+
+    /// Repeats the request if its time is up. Fails after the last try.
+    pub(super) fn repeat_if_due(
+        &mut self,
+        cx: &mut Cx<'_>,
+        tally: &mut SessionStats,
+    ) -> Result<(), &'static str> {
+        if self.until <= cx.now.mono {
+            if self.tries == TRIES_MAX {
+                return Err("no answer");
+            }
+            self.send(cx, tally);
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, cx: &mut Cx<'_>, tally: &mut SessionStats) {
+        self.tries += 1;
+        self.until = cx.now.mono + first_timeout(cx, self.peer) * self.tries;
+        tally.moved_bytes += self.message.weight() as u64;
+        send(cx, self.peer, self.rpc, self.message.clone());
+    }
+}
+
+/// Returns how long the first try of a request waits for its answer.
+pub(super) fn first_timeout(cx: &Cx<'_>, peer: NodeId) -> Duration {
+    // The timeout is generous: the peer fsyncs pushed records before it answers, and other pages
+    // may be queued first. But a lost request holds up the repair of this pair for all that time.
+    (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4))
+}

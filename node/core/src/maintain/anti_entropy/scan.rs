@@ -1,0 +1,127 @@
+//! Runs the background scan of the store, which builds and audits the Merkle trees and supplies records
+//! to the scrub.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_wire::JobProgress;
+
+use super::AntiEntropy;
+use crate::{
+    effect::{api::Moment, event::Event, outbox::Purpose},
+    maintain::expiry::Expiry,
+    message::maintenance::ScrubProgress,
+    runtime::{context::Cx, governor::Work},
+    storage::{RecordKey, ScanResult, Ticket},
+};
+
+impl AntiEntropy {
+    /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
+    pub(super) fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let audit = self.scrub.is_due(now);
+        if now < self.scan_paused_until || (!self.forest.has_leaves_to_scan() && !audit) {
+            return;
+        }
+        if self.forest.is_scanning() {
+            return;
+        }
+        if let Some(command) = self.forest.begin_scan(cx.out.new_ticket(), audit) {
+            self.scan_begun = now;
+            if audit {
+                self.scrub.ensure_pass_started(now);
+            }
+            cx.out.scan(Purpose::Trees, command);
+        }
+    }
+
+    pub(super) fn on_tree_scan_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        expiry: &mut Expiry,
+        recovering: usize,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+    ) {
+        let replica = &cx.replica;
+        let catalogue = &cx.cluster.catalogue;
+        let progress = self
+            .forest
+            .on_page_scanned(ticket, items, more, replica, catalogue);
+        for (store_key, _) in items.iter().flatten() {
+            if let Some(key) =
+                RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
+            {
+                self.scrub.count_collection_item(cx, &key);
+            }
+        }
+        let sizes = items
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len() + value.len());
+        let bytes = sizes.sum();
+        let records = items.as_ref().map_or(0, Vec::len);
+        self.scrub.record_page(records, bytes, progress.damaged);
+        self.scrub.reread_damaged(cx, recovering);
+        for (key, held) in &progress.records {
+            expiry.audit_record(cx, key, held);
+        }
+        if let Some(span) = progress.distrusted {
+            self.sections.distrust(self.forest.depth().tokens(span));
+        }
+        if progress.corrected > 0 {
+            let leaves = progress.corrected;
+            cx.out.event(Event::TreeCorrected { leaves });
+        }
+        if let Some(command) = progress.next {
+            cx.out.scan(Purpose::Trees, command);
+            return;
+        }
+        let now = cx.now.mono;
+        let took = now.since(self.scan_begun).max(Duration::from_millis(1));
+        let pause = cx.governor.pause_after_step(Work::Scrub, took);
+        self.scan_paused_until = now + pause;
+        self.scrub.advance(cx, self.forest.next_token(), bytes);
+        if progress.round {
+            self.scrub.on_scan_complete(cx);
+            expiry.on_scrub_ended(now);
+        }
+    }
+
+    /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
+    /// unreadable or suspect.
+    pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
+        self.forest
+            .mark_for_rescan(self.forest.depth().leaf_of(token));
+    }
+
+    /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
+    /// requests a new scan.
+    pub(crate) fn on_scrub_request(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
+        let now = cx.now.mono;
+        if begin {
+            if self.scrub.request_pass(now) {
+                self.forest.move_audit_to(0);
+            }
+            self.scan_paused_until = now;
+        }
+        self.scrub.progress(cx.now)
+    }
+
+    /// Returns the scrub's rate and time left, if a pass is in progress.
+    pub(crate) fn scrub_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.scrub.job_progress(now)
+    }
+
+    /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
+    /// finished.
+    pub(crate) fn has_scrubbed(&self, request_seq: u64) -> bool {
+        self.scrub.has_fulfilled(request_seq) && self.forest.next_dropped_bucket().is_none()
+    }
+
+    /// How many milliseconds ago the last scrub ended.
+    pub(crate) fn ms_since_scrub(&self, now: Moment) -> Option<u64> {
+        self.scrub.progress(now).ended_ms_ago
+    }
+}

@@ -1,0 +1,435 @@
+//! Scrubbing: periodically reads every record to detect corruption while other replicas still have a
+//! good copy.
+//!
+//! The scrub shares its scan with the Merkle tree audit, and this module sets the pace. A routine pass
+//! is not urgent, and is spread over `scrub_period`. A pass requested by an operator runs as fast as
+//! the governor allows. Progress is persisted, so a pass resumes after a restart.
+//!
+//! A record that appears corrupt is read again from disk, bypassing all caches. That read reports the
+//! corruption and starts recovery from the other replicas. Only a few recoveries run at once, and the
+//! pass waits for them. By the end of a pass, every record that was corrupt at its start has been
+//! found.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_wire::JobProgress;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    effect::{api::Moment, event::Event, outbox::Continuation},
+    message::maintenance::ScrubProgress,
+    replica::{Caller, Done, Job, Refusal},
+    runtime::{
+        context::Cx,
+        meter::{Meter, millionths_below},
+    },
+    storage::{BucketId, RecordKey, Write, metadata::Format, ring::META_SCRUB_KEY},
+};
+
+/// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
+/// comparisons use other ids.
+pub(crate) const REREAD_TASK: u64 = 0;
+/// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
+const PAGE_STEP: Duration = Duration::from_millis(50);
+/// The progress is stored this often, if it has changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const FORMAT: Format = Format {
+    magic: *b"QSCR",
+    version: 1,
+};
+/// Maximum number of damaged records that the scrub rereads at once.
+const REREADS_MAX: usize = 16;
+/// Pause before the next damaged records are read, while recoveries run.
+const REREAD_INTERVAL: Duration = Duration::from_millis(100);
+/// A collection is never split over nodes, so each pass warns of one with this many items.
+const MANY_ITEMS: u64 = 1_000_000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Pass {
+    /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
+    request_seq: u64,
+    records: u64,
+    bytes: u64,
+    damaged: u64,
+    /// The token and the bucket of the last record, and how many records in a row had them.
+    #[serde(skip)]
+    collection: (Option<(u64, BucketId)>, u64),
+    /// All records with lower tokens have been read.
+    next_token: u64,
+    /// True if all pages have been read.
+    read: bool,
+}
+
+/// What a restart keeps. [`Scrub`] describes the fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Saved {
+    wished: u64,
+    fulfilled: u64,
+    pass: Option<Pass>,
+    last: Option<(Pass, u64)>,
+}
+
+/// Schedules this node's scrub: the repeated scan of all records for disk damage.
+#[derive(Debug)]
+pub(crate) struct Scrub {
+    wished: u64,
+    fulfilled: u64,
+    passes: u64,
+    /// The scan over all records that is in progress, if any.
+    pass: Option<Pass>,
+    /// The last completed scan over all records, and when it ended, in unix milliseconds.
+    last: Option<(Pass, u64)>,
+    meter: Meter,
+    saved: Saved,
+    next_save: Instant,
+    /// The earliest time at which the next page may be read.
+    from: Instant,
+    /// Damaged records that have not been read again yet.
+    due: VecDeque<RecordKey>,
+    paused_until: Instant,
+    looking: usize,
+}
+
+impl Scrub {
+    /// Goes on from the `stored` progress. If that is missing or damaged, a new pass begins.
+    pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
+        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        let saved: Saved = stored.and_then(parse).unwrap_or_default();
+        let Pass {
+            bytes, next_token, ..
+        } = saved.pass.unwrap_or_default();
+        Self {
+            wished: saved.wished,
+            fulfilled: saved.fulfilled,
+            passes: 0,
+            pass: saved.pass,
+            last: saved.last,
+            meter: Meter::new(now, bytes, millionths_below(next_token)),
+            saved,
+            next_save: now + SAVE_INTERVAL,
+            from: now,
+            due: VecDeque::new(),
+            paused_until: now,
+            looking: 0,
+        }
+    }
+
+    /// Records an operator's request for a complete pass. Returns true if the current pass has to
+    /// restart. A pass that serves an earlier request continues, and another one follows it.
+    pub(crate) fn request_pass(&mut self, now: Instant) -> bool {
+        self.wished += 1;
+        self.next_save = now;
+        self.from = now;
+        if self.is_requested() {
+            return false;
+        }
+        self.pass.take().is_some()
+    }
+
+    /// True if a complete scan of all records has fulfilled the operator's scrub request with the
+    /// number `request_seq`.
+    pub(crate) const fn has_fulfilled(&self, request_seq: u64) -> bool {
+        self.fulfilled >= request_seq
+    }
+
+    /// The token at which the scrub goes on.
+    pub(crate) fn next_token(&self) -> u64 {
+        self.pass.map_or(0, |pass| pass.next_token)
+    }
+
+    /// Stores the progress from time to time, but not past a damaged record that waits for its second read.
+    pub(crate) fn save_if_due(&mut self, cx: &mut Cx<'_>) {
+        if cx.now.mono < self.next_save || !self.is_idle() {
+            return;
+        }
+        self.next_save = cx.now.mono + SAVE_INTERVAL;
+        let saved = Saved {
+            wished: self.wished,
+            fulfilled: self.fulfilled,
+            pass: self.pass,
+            last: self.last,
+        };
+        if std::mem::replace(&mut self.saved, saved) != saved {
+            let bytes = rmp_serde::to_vec(&saved).expect("numbers can be encoded");
+            let write = Write::meta(META_SCRUB_KEY, FORMAT.encode(|out| out.extend(bytes)));
+            cx.out.persist(vec![write], Continuation::Nothing);
+        }
+    }
+
+    fn is_requested(&self) -> bool {
+        let hurried = |pass: &Pass| self.fulfilled < pass.request_seq;
+        self.pass.as_ref().is_some_and(hurried)
+    }
+
+    /// True if the scrub may read its next page from the store.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        self.is_idle() && self.from <= now
+    }
+
+    fn is_idle(&self) -> bool {
+        self.due.is_empty() && self.looking == 0
+    }
+
+    /// When the scrub's next step is due; None while it rereads damaged records.
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        if !self.due.is_empty() {
+            return Some(self.paused_until);
+        }
+        (self.looking == 0).then_some(self.from)
+    }
+
+    /// Records that the scan has requested a page, and starts a pass if none is running.
+    pub(crate) fn ensure_pass_started(&mut self, now: Instant) {
+        if self.pass.is_none() {
+            self.meter = Meter::new(now, 0, 0);
+        }
+        let request_seq = self.wished;
+        self.pass.get_or_insert_with(|| Pass {
+            request_seq,
+            ..Pass::default()
+        });
+    }
+
+    /// Counts a scanned page, and queues its damaged records for a second read.
+    pub(crate) fn record_page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
+        if let Some(pass) = &mut self.pass {
+            pass.records += records as u64;
+            pass.bytes += bytes as u64;
+            pass.damaged += damaged.len() as u64;
+        }
+        self.due.extend(damaged);
+    }
+
+    /// Counts a record towards its collection. The items of a collection follow each other.
+    pub(crate) fn count_collection_item(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
+        let Some(Pass {
+            collection: (last, count),
+            ..
+        }) = &mut self.pass
+        else {
+            return;
+        };
+        let this = (key.token, key.bucket);
+        *count = if last.replace(this) == Some(this) {
+            *count + 1
+        } else {
+            1
+        };
+        if *count == MANY_ITEMS {
+            cx.out.event(Event::ManyItems {
+                key: key.deep_copy(),
+            });
+        }
+    }
+
+    /// Records that a page of `bytes` has brought the pass to `next_token`, and decides when it goes on.
+    pub(crate) fn advance(&mut self, cx: &Cx<'_>, next_token: u64, bytes: usize) {
+        let Some(pass) = &mut self.pass else {
+            return;
+        };
+        let now = cx.now.mono;
+        let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
+        self.meter
+            .advance(now, bytes as u64, millionths_below(next_token));
+        if !self.is_requested() {
+            self.from = self.from.max(now + pause_after_page(cx, tokens, bytes));
+        }
+    }
+
+    /// Records that the scan has read all records. The pass ends once the damaged ones have been
+    /// reread.
+    pub(crate) fn on_scan_complete(&mut self, cx: &mut Cx<'_>) {
+        if let Some(pass) = &mut self.pass {
+            pass.read = true;
+        } else if self.fulfilled < self.wished {
+            // The finished scan only built the Merkle tree. An operator's scrub request is still open,
+            // so do not pause before the next scan.
+            return;
+        }
+        self.from = cx.now.mono + cx.limits.audit_pause;
+        self.end_pass_if_done(cx);
+    }
+
+    /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
+    /// progress.
+    pub(crate) fn reread_damaged(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+        if self.due.is_empty() || cx.now.mono < self.paused_until {
+            return;
+        }
+        self.paused_until = cx.now.mono + REREAD_INTERVAL;
+        while self.looking < REREADS_MAX
+            && recovering + self.looking < cx.limits.recoveries_max
+            && let Some(record_key) = self.due.pop_front()
+        {
+            self.looking += 1;
+            cx.submit_for(Caller::Tree(REREAD_TASK), &record_key, Job::ReadDurable);
+        }
+    }
+
+    /// Handles the result of rereading a damaged record.
+    pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &Done) {
+        self.looking = self.looking.saturating_sub(1);
+        if matches!(done, Done::Refused(Refusal::Limit(_))) {
+            self.due.push_back(record_key.clone());
+        }
+        self.end_pass_if_done(cx);
+    }
+
+    fn end_pass_if_done(&mut self, cx: &mut Cx<'_>) {
+        if !self.is_idle() {
+            return;
+        }
+        let Some(pass) = self.pass.take_if(|pass| pass.read) else {
+            return;
+        };
+        self.fulfilled = pass.request_seq;
+        self.passes += 1;
+        cx.out.event(Event::Scrubbed {
+            records: pass.records,
+            bytes: pass.bytes,
+            damaged: pass.damaged,
+        });
+        self.last = Some((pass, cx.now.wall_ms));
+        if self.fulfilled < self.wished {
+            self.from = cx.now.mono;
+        }
+    }
+
+    /// The rate and the time left, if a pass is in progress.
+    pub(crate) fn job_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.pass.map(|_| self.meter.progress(now))
+    }
+
+    /// The progress of the current or last pass.
+    pub(crate) fn progress(&self, now: Moment) -> ScrubProgress {
+        let last = self.last.as_ref();
+        let shown = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
+        ScrubProgress {
+            job: self.job_progress(now.mono),
+            wished: self.wished,
+            fulfilled: self.fulfilled,
+            passes: self.passes,
+            running: self.pass.is_some(),
+            reached_millionths: match &self.pass {
+                Some(pass) if !pass.read => millionths_below(pass.next_token),
+                Some(_) => 1_000_000,
+                None => 0,
+            },
+            records: shown.map_or(0, |pass| pass.records),
+            bytes: shown.map_or(0, |pass| pass.bytes),
+            damaged: shown.map_or(0, |pass| pass.damaged),
+            ended_ms_ago: last.map(|(_, at)| now.wall_ms.saturating_sub(*at)),
+        }
+    }
+}
+
+/// Returns the part of `scrub_period` that belongs to a page whose records span this many tokens.
+fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
+    let (ring, limits) = (&cx.cluster.ring, cx.limits);
+    let copies_of = |placement| {
+        ring.counts(placement)
+            .map(|(_, count)| u128::from(count))
+            .sum::<u128>()
+    };
+    let copies = cx
+        .cluster
+        .catalogue
+        .placements()
+        .into_iter()
+        .map(copies_of)
+        .max();
+    // A node owns only a part of the tokens. A jump over those of other nodes gets the longest pause.
+    let owned = (copies.unwrap_or(1) << u64::BITS) / ring.members().len().max(1) as u128;
+    let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
+    let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.audit_pause);
+    let micros = (bytes as u64).saturating_mul(1_000_000) / limits.scrub_bytes_per_second.max(1);
+    spread.max(Duration::from_micros(micros)).max(PAGE_STEP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        effect::api::Output,
+        node::fixture::{Fixture, record_key, shared},
+    };
+
+    #[test]
+    fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
+        let mut scrub = Scrub::new(None, Instant::START);
+        scrub.request_pass(Instant::START);
+        scrub.on_scan_complete(&mut shared(3).cx());
+        assert!(scrub.is_due(Instant::START));
+    }
+
+    #[test]
+    fn a_pass_is_spread_over_thirty_days_whatever_part_of_the_ring_the_node_owns() {
+        for (members, owned) in [(3, u64::MAX), (6, u64::MAX / 2)] {
+            let pages = 10_000;
+            let pause = pause_after_page(&shared(members).cx(), owned / u64::from(pages), 50_000);
+            assert_eq!((pause * pages).as_secs().div_ceil(86_400), 30);
+        }
+    }
+
+    #[test]
+    fn a_pass_goes_on_after_a_restart_and_hurries_for_an_operator() {
+        let mut fixture = Fixture::new(1);
+        fixture.pass(2_000);
+        for key in 0..1_200 {
+            fixture.put(&key.to_string(), |_| ());
+        }
+        fixture.pass(2_000);
+        // Each process reads one page at its start, and then pauses.
+        let mut reached = 0;
+        for _ in 0..3 {
+            fixture.restart();
+            fixture.pass(12_000);
+            let progress = fixture.node.scrub(false);
+            assert!(
+                progress.running && reached < progress.reached_millionths,
+                "{progress:?}"
+            );
+            reached = progress.reached_millionths;
+        }
+        let wished = fixture.node.scrub(true).wished;
+        fixture.pass(50);
+        assert_eq!(fixture.node.scrub(false).fulfilled, wished);
+    }
+
+    #[test]
+    fn a_pass_warns_once_of_a_large_collection() {
+        let mut shared = shared(3);
+        let mut scrub = Scrub::new(None, Instant::START);
+        scrub.ensure_pass_started(Instant::START);
+        for (name, items, warnings) in [
+            ("a", MANY_ITEMS - 1, 0),
+            ("b", 1, 0),
+            ("c", MANY_ITEMS + 1, 1),
+        ] {
+            let key = record_key(&shared.cluster, name);
+            (0..items).for_each(|_| scrub.count_collection_item(&mut shared.cx(), &key));
+            let outputs = std::iter::from_fn(|| shared.out.poll_output());
+            assert_eq!(
+                outputs
+                    .filter(|it| matches!(it, Output::Event(Event::ManyItems { .. })))
+                    .count(),
+                warnings
+            );
+        }
+    }
+
+    #[test]
+    fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {
+        for is_damaged in [false, true] {
+            let mut shared = shared(3);
+            let damaged = is_damaged.then(|| record_key(&shared.cluster, "cart"));
+            let mut scrub = Scrub::new(None, Instant::START);
+            scrub.ensure_pass_started(Instant::START);
+            scrub.record_page(1, 100, damaged.into_iter().collect());
+            scrub.on_scan_complete(&mut shared.cx());
+            assert_eq!(scrub.last.is_none(), is_damaged);
+        }
+    }
+}

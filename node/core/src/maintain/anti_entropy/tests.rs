@@ -1,0 +1,211 @@
+//! How differences between replicas are found and repaired without any client.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+mod work;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    effect::event::Event,
+    message::{
+        Message, ReplicaState, RpcId,
+        anti_entropy::{
+            BatchLimits, Differing, LeafKey, RecordSummary, TreeMessage, TreeReadiness,
+        },
+        fetch::Fetch,
+    },
+    model::{
+        gc_epoch::GcEpoch,
+        versions::tests::sample::{minter, put},
+    },
+    node::fixture::{Fixture, node},
+    storage::{
+        RecordKey,
+        trie::{Depth, Prefix},
+    },
+};
+
+fn requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
+    fixture.take(|message| match message {
+        Message::Tree { id, body } => Some((*id, body.clone())),
+        _ => None,
+    })
+}
+
+/// Returns the answer of a peer that holds only the key `has`, or gives back a `Pull` or `Push`.
+fn answer_to(
+    request: TreeMessage,
+    has: Option<&LeafKey>,
+    blind: bool,
+) -> Result<TreeMessage, Box<TreeMessage>> {
+    let leaf = has.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
+    let sum = |prefix: Prefix| {
+        let span = Depth::MIN.span(prefix);
+        u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
+    };
+    Ok(match request {
+        TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
+            readiness: TreeReadiness::Ready,
+            differing: branches
+                .iter()
+                .filter(|branch| sum(branch.prefix) != branch.sum)
+                .map(|branch| Differing {
+                    prefix: branch.prefix,
+                    sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
+                })
+                .collect(),
+        },
+        TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
+            entries: has.cloned().into_iter().collect(),
+            more: false,
+            blind,
+        },
+        moves => return Err(Box::new(moves)),
+    })
+}
+
+/// Plays such a peer as `n2` in a comparison. Returns the first `Pull` or `Push` that the node sends.
+fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
+    for _ in 0..100 {
+        fixture.pass(50);
+        let mut first_move = None;
+        for (from, (id, request)) in requests(fixture) {
+            match answer_to(request, has, blind) {
+                _ if from != node(2) => {}
+                Ok(body) => fixture.answer(from, Message::Tree { id, body }),
+                Err(moves) => first_move = first_move.or(Some((id, *moves))),
+            }
+        }
+        if let Some(moves) = first_move {
+            return moves;
+        }
+    }
+    panic!("nothing is moved");
+}
+
+#[test]
+fn a_replica_that_lacks_a_record_is_sent_it() {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(put);
+    let (_, moves) = compare(&mut fixture, None, false);
+    let record = fixture.raw("cart").expect("it is stored");
+    let records = vec![(fixture.record_key("cart"), record, GcEpoch::ZERO)];
+    assert_eq!(moves, TreeMessage::Push { records });
+}
+
+#[test]
+fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let (_, moves) = compare(&mut fixture, None, true);
+    let record_keys = vec![fixture.record_key("cart")];
+    assert_eq!(moves, TreeMessage::Pull { record_keys });
+}
+
+#[test]
+fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let record = ReplicaState::Present(fixture.raw("cart").expect("it is stored"));
+    for _ in 0..20 {
+        let (id, moves) = compare(&mut fixture, None, true);
+        let body = match moves {
+            TreeMessage::Pull { .. } => TreeMessage::Pulled {
+                records: vec![(fixture.record_key("cart"), record.clone(), GcEpoch::ZERO)],
+            },
+            _ => TreeMessage::Pushed { failed: 0 },
+        };
+        fixture.answer(node(2), Message::Tree { id, body });
+        let pairs = fixture.node.view().pairs();
+        assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
+        if pairs
+            .iter()
+            .any(|pair| pair.trouble.contains("cannot be listed"))
+        {
+            return;
+        }
+    }
+    panic!("the comparison does not fail");
+}
+
+#[test]
+fn a_record_that_is_larger_than_a_batch_travels_alone() {
+    let mut fixture = Fixture::new(3);
+    let record = fixture.record("cart", &"x".repeat(BatchLimits::NEAR.batch_bytes));
+    fixture.plant("cart", record.clone());
+    let record_keys = vec![fixture.record_key("cart")];
+    let id = RpcId(7);
+    let body = TreeMessage::Pull { record_keys };
+    fixture.hear(2, Message::Tree { id, body });
+    let records = vec![(
+        fixture.record_key("cart"),
+        ReplicaState::Present(record),
+        GcEpoch::ZERO,
+    )];
+    let answer = (node(2), (id, TreeMessage::Pulled { records }));
+    assert!(requests(&mut fixture).contains(&answer));
+}
+
+#[test]
+fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
+    let mut fixture = Fixture::new(3);
+    let written = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(written);
+    let record_key: RecordKey = fixture.record_key("cart");
+    let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
+    let vector = theirs.version_vector().clone();
+    let entry = LeafKey {
+        record_key: record_key.clone(),
+        holds: RecordSummary::Record { vector, hash: 1 },
+    };
+    let (id, moves) = compare(&mut fixture, Some(&entry), false);
+    let record_keys = vec![record_key.clone()];
+    assert_eq!(moves, TreeMessage::Pull { record_keys });
+    let record = ReplicaState::Present(fixture.record("cart", "theirs"));
+    let records = vec![(record_key, record, GcEpoch::ZERO)];
+    let body = TreeMessage::Pulled { records };
+    fixture.hear(2, Message::Tree { id, body });
+    let merged = fixture.stored("cart").expect("it is stored");
+    assert_eq!(merged.version_set.siblings().len(), 2);
+}
+
+#[test]
+fn a_scrub_finds_damage_before_anybody_reads_the_record() {
+    let mut fixture = Fixture::new(3);
+    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    fixture.node.scrub(true);
+    fixture.pass(2_000);
+    let found = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
+    assert!(fixture.events.iter().any(found));
+    let recovery = fixture.take(|message| match message {
+        Message::Fetch {
+            request: Fetch { full_max: None, .. },
+            ..
+        } => Some(()),
+        _ => None,
+    });
+    assert!(!recovery.is_empty(), "other replicas may still have it");
+}
+
+#[test]
+fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("session", |write| {
+        write.w = Some(1);
+        write.ttl_ms = Some(1_000);
+    });
+    fixture.written(put);
+    for (ms, expected) in [(5_000, false), (10_000, true)] {
+        fixture.pass(ms);
+        fixture.node.scrub(true);
+        fixture.pass(2_000);
+        let record = fixture.stored("session").expect("its dot is still needed");
+        assert_eq!(record.version_set.is_all_tombstones(), expected);
+    }
+}

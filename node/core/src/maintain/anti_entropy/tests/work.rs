@@ -1,0 +1,120 @@
+//! Counts the reads, writes and round trips of a repair.
+
+use quorate_ring::{Placement, RingEpoch};
+
+use super::*;
+use crate::{
+    message::anti_entropy::KeyRange,
+    node::fixture::record,
+    storage::{Command, Table},
+};
+
+/// Lets `n2` push a record for each token.
+fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
+    let sample = fixture.record_key("cart");
+    let state = put(None, &mut minter(9), 9, &[], Some("theirs"));
+    let records = tokens.map(|token| {
+        let key = RecordKey {
+            token,
+            ..sample.clone()
+        };
+        let bytes = record(&key, state.clone());
+        (key, bytes, GcEpoch::ZERO)
+    });
+    let id = RpcId(7);
+    let body = TreeMessage::Push {
+        records: records.collect(),
+    };
+    fixture.hear(2, Message::Tree { id, body });
+    assert!(requests(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 }))));
+}
+
+#[test]
+fn pushed_records_share_their_reads_and_writes() {
+    let mut fixture = Fixture::new(3);
+    fixture.store_log = Some(Vec::new());
+    push(&mut fixture, (0..1_024).map(|number| number << 50));
+    let log = fixture.store_log.take().expect("it was begun");
+    let writes = log
+        .iter()
+        .filter(|command| matches!(command, Command::Write { .. }));
+    assert_eq!((writes.count(), log.len()), (4, 8));
+}
+
+#[test]
+fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
+    let mut fixture = Fixture::new(3);
+    push(&mut fixture, (0..4_096).map(|number| number << 43));
+    let mut open = vec![compare(&mut fixture, None, false)];
+    let mut pages = Vec::new();
+    let mut most_pages = 0;
+    let mut pushed = 0;
+    // The peer answers all other requests first, as if its disk were the limit.
+    for _ in 0..200 {
+        let asked = requests(&mut fixture)
+            .into_iter()
+            .filter(|(to, _)| *to == node(2));
+        open.extend(asked.map(|(_, request)| request));
+        let (id, body) = match open.pop() {
+            Some((id, TreeMessage::Push { records })) => {
+                pushed += records.len();
+                pages.push(id);
+                most_pages = most_pages.max(pages.len());
+                continue;
+            }
+            Some((id, request)) => (
+                id,
+                answer_to(request, None, false).expect("nothing is pulled"),
+            ),
+            None if pages.is_empty() => break,
+            None => (pages.remove(0), TreeMessage::Pushed { failed: 0 }),
+        };
+        fixture.hear(2, Message::Tree { id, body });
+        fixture.pass(1);
+    }
+    assert_eq!(most_pages, 4);
+    assert!(pushed >= 4_096, "{pushed}");
+}
+
+#[test]
+fn each_level_of_the_tree_divides_the_reads_of_a_repair_by_sixteen() {
+    let mut fixture = Fixture::new(3);
+    push(&mut fixture, (0..512).map(|number| number << 35));
+    for (deepens_at, expected) in [([4, 4], 512), ([3, 4], 32), ([3, 3], 2), ([4, 4], 512)] {
+        fixture.deepen_trees_at(deepens_at);
+        fixture.pass(5_000);
+        let view = fixture.node.view();
+        let objects = fixture.table(Table::Objects);
+        let stored = fixture.table(Table::Trees);
+        assert!(view.is_tree_ready());
+        assert_eq!(stored.len(), 512 / expected + 1, "the leaves and the seal");
+        assert_eq!(
+            view.audit_tree(&objects)
+                .or_else(|| view.audit_stored_tree(&objects, stored)),
+            None
+        );
+        let body = TreeMessage::AskLeaves {
+            epoch: fixture.config().epoch,
+            placement: Placement::new(3),
+            leaves: vec![0],
+            range: KeyRange::default(),
+        };
+        fixture.scanned.clear();
+        fixture.hear(2, Message::Tree { id: RpcId(8), body });
+        assert_eq!(fixture.scanned.values().sum::<usize>(), expected);
+    }
+}
+
+#[test]
+fn leaves_are_not_listed_for_another_epoch() {
+    let mut fixture = Fixture::new(3);
+    let body = TreeMessage::AskLeaves {
+        epoch: RingEpoch::new(99),
+        placement: Placement::new(3),
+        leaves: vec![0],
+        range: KeyRange::default(),
+    };
+    fixture.hear(2, Message::Tree { id: RpcId(8), body });
+    let mut answers = requests(&mut fixture).into_iter();
+    assert!(!answers.any(|(_, (_, answer))| matches!(answer, TreeMessage::Leaves { .. })));
+}

@@ -1,0 +1,301 @@
+//! Anti-entropy messages, which compare Merkle trees and transfer the records that differ.
+//!
+//! The responding node is stateless between requests. The initiating node tracks the comparison, and
+//! retransmits a request if no response arrives.
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, Placement, RingEpoch};
+use serde::{Deserialize, Serialize};
+
+use super::basics::ReplicaState;
+use crate::{
+    model::{gc_epoch::GcEpoch, versions::VersionVector},
+    storage::{RecordKey, trie::Prefix},
+};
+
+/// Maximum number of chunks in one request.
+pub const ASK_CHUNKS_MAX: usize = 64;
+
+/// How much one request of a comparison may carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchLimits {
+    /// Merkle subtrees in one `Ask`.
+    pub branches: usize,
+    /// Merkle leaves in one request.
+    pub leaves: usize,
+    /// Keys in one listing of leaves, in chunks.
+    pub chunks_listed: usize,
+    /// Keys in one batch of records.
+    pub batch_keys: usize,
+    /// The size at which a batch of records is closed, in bytes.
+    pub batch_bytes: usize,
+}
+
+impl BatchLimits {
+    /// Within a site: small, so that clients hardly notice a comparison.
+    pub const NEAR: Self = Self {
+        branches: 64,
+        leaves: 256,
+        chunks_listed: 1,
+        batch_keys: 256,
+        batch_bytes: 512 << 10,
+    };
+    /// Between sites: large, because each request costs a long round trip.
+    pub const FAR: Self = Self {
+        branches: 1_024,
+        leaves: 2_048,
+        chunks_listed: 16,
+        batch_keys: 2_048,
+        batch_bytes: 2 << 20,
+    };
+}
+
+/// A subtree of the Merkle tree, with its hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Branch {
+    /// The token prefix that identifies the subtree.
+    pub prefix: Prefix,
+    /// The subtree's hash at the node that asks.
+    pub sum: u64,
+}
+
+/// A subtree whose hashes differ, with the hashes of its children at the node that answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Differing {
+    /// The token prefix that identifies the subtree.
+    pub prefix: Prefix,
+    /// The children's hashes, in ascending order of their prefixes.
+    pub sums: Vec<u64>,
+}
+
+/// Whether two nodes can compare their Merkle trees now, or why not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TreeReadiness {
+    /// The trees can be compared.
+    Ready,
+    /// The answering node is still building its Merkle tree.
+    Building,
+    /// The two nodes have different versions (epochs) of the cluster configuration.
+    OtherRing,
+}
+
+/// A summary of a node's record of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecordSummary {
+    /// A readable record.
+    Record {
+        /// The version vector of the record.
+        #[serde(rename = "clock")]
+        vector: VersionVector,
+        /// Hash of its versions and version vector.
+        hash: u64,
+    },
+    /// An unreadable record.
+    Unreadable,
+}
+
+/// A key in a Merkle leaf, with a summary of its record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeafKey {
+    /// The key.
+    pub record_key: RecordKey,
+    /// A summary of the node's record of the key.
+    pub holds: RecordSummary,
+}
+
+/// A range of keys. An absent bound is open.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRange {
+    /// The range begins after this key.
+    pub after: Option<RecordKey>,
+    /// The last key, included.
+    pub until: Option<RecordKey>,
+}
+
+/// The state of anti-entropy with one peer, for all buckets with one placement (replication factor).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PairReport {
+    /// The peer.
+    pub peer: NodeId,
+    /// The placement (replication factor) of the buckets whose keys are compared.
+    pub placement: Placement,
+    /// This node's Merkle root hash over all keys that both nodes own.
+    pub root: u64,
+    /// True if this node starts the comparisons with this peer.
+    pub leads: bool,
+    /// The sequence number of the last operator request for a comparison that is fulfilled for this
+    /// peer. Only valid if `leads` is true.
+    pub repair_seq: u64,
+    /// Time since the two nodes' records were last known to agree, in milliseconds.
+    pub agreed_ms_ago: Option<u64>,
+    /// Keys found to differ and not repaired yet.
+    pub behind_keys: u64,
+    /// Records transferred since the node started.
+    pub moved_keys: u64,
+    /// Bytes sent and received for the transferred records.
+    pub moved_bytes: u64,
+    /// Why the last comparison failed; empty if it succeeded.
+    pub trouble: String,
+}
+
+/// A request for a node's Merkle roots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskRoots {
+    /// True to start a comparison with each peer now.
+    pub compare: bool,
+}
+
+/// A node's Merkle roots, and the state of its anti-entropy with each peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roots {
+    /// False until the tree and the index of hints are complete.
+    pub ready: bool,
+    /// Number of hints kept for other nodes.
+    pub hints: u64,
+    /// The sequence number of the latest operator request to compare the replicas.
+    pub repair_seq: u64,
+    /// One report for each peer and replication factor.
+    pub pairs: Vec<PairReport>,
+}
+
+/// Requests and answers about Merkle trees.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TreeMessage {
+    /// Asks a peer to compare the hashes of Merkle subtrees.
+    Ask {
+        /// The epoch of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The placement (replication factor) of the buckets whose keys are compared.
+        placement: Placement,
+        /// The subtrees to compare, each with the sender's hash.
+        branches: Vec<Branch>,
+        /// Merkle leaves whose hashes differed between the two nodes although all their records
+        /// matched. The receiver recomputes these hashes from its store.
+        doubtful: Vec<u32>,
+    },
+    /// Tells a peer in another site that a comparison with it has agreed.
+    Agreed {
+        /// The placement of the compared buckets.
+        placement: Placement,
+        /// How many milliseconds ago the comparison began.
+        ms_ago: u64,
+    },
+    /// The answer to `Ask`: the prefixes that differ.
+    Sums {
+        /// Whether the receiver could compare.
+        readiness: TreeReadiness,
+        /// The subtrees whose hashes differ, in the order of the request.
+        differing: Vec<Differing>,
+    },
+    /// Asks for the keys of these leaves.
+    AskLeaves {
+        /// The epoch of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The placement (replication factor) of the buckets whose keys are wanted.
+        placement: Placement,
+        /// The numbers of the leaves, in ascending order.
+        leaves: Vec<u32>,
+        /// Only the keys in this range.
+        range: KeyRange,
+    },
+    /// The answer to `AskLeaves`: the keys in the requested Merkle leaves, in order.
+    Leaves {
+        /// The keys and their records' summaries.
+        entries: Vec<LeafKey>,
+        /// True if there are more keys after the last one.
+        more: bool,
+        /// True if keys are missing, because a part of the store cannot be listed.
+        blind: bool,
+    },
+    /// Asks for the sums of consecutive ranges of keys (*chunks*) in these leaves, which have too many keys
+    /// to list them all.
+    AskChunks {
+        /// The placement (replication factor) of the buckets whose keys are summed up.
+        placement: Placement,
+        /// The numbers of the leaves, in ascending order.
+        leaves: Vec<u32>,
+        /// The first chunk begins after this key.
+        after: Option<RecordKey>,
+        /// The last key of each chunk. `None` for the chunk that runs to the end of the leaves.
+        ends: Vec<Option<RecordKey>>,
+    },
+    /// The answer to `AskChunks`.
+    Chunks {
+        /// The sums of the first chunks. Chunks that were too large or unreadable are left out at the end.
+        sums: Vec<u64>,
+    },
+    /// Asks a peer for its records of these keys.
+    Pull {
+        /// The keys of the wanted records.
+        record_keys: Vec<RecordKey>,
+    },
+    /// The answer to `Pull`. It may contain fewer records than requested.
+    Pulled {
+        /// Each record with its key, and the sender's GC epoch when it read the record.
+        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
+    },
+    /// Sends records for the receiver to merge and store.
+    Push {
+        /// Each record with its key, and the sender's GC epoch when it read the record.
+        records: Vec<(RecordKey, Bytes, GcEpoch)>,
+    },
+    /// The answer to `Push`, sent once the receiver has merged and stored the records.
+    Pushed {
+        /// Number of pushed records that could not be merged and stored.
+        failed: u32,
+    },
+    /// Asks a node for the state of its comparisons with all peers.
+    AskRoots(AskRoots),
+    /// The answer to `AskRoots`.
+    Roots(Roots),
+}
+
+impl TreeMessage {
+    /// Approximate size of the message in bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        let record_key = |record_key: &RecordKey| 28 + record_key.key.len();
+        20 + match self {
+            Self::Ask {
+                branches, doubtful, ..
+            } => 20 + branches.len() * 17 + doubtful.len() * 5,
+            Self::Sums { differing, .. } => {
+                let sums = differing.iter().map(|part| 12 + part.sums.len() * 9);
+                8 + sums.sum::<usize>()
+            }
+            Self::AskLeaves { leaves, .. } => 40 + leaves.len() * 5,
+            Self::Leaves { entries, .. } => {
+                let entries = entries.iter().map(|entry| match &entry.holds {
+                    RecordSummary::Record { vector, .. } => {
+                        record_key(&entry.record_key) + 16 + 26 * vector.len()
+                    }
+                    RecordSummary::Unreadable => record_key(&entry.record_key) + 4,
+                });
+                8 + entries.sum::<usize>()
+            }
+            Self::AskChunks { leaves, ends, .. } => {
+                40 + leaves.len() * 5 + ends.iter().flatten().map(record_key).sum::<usize>()
+            }
+            Self::Agreed { .. } => 10,
+            Self::Chunks { sums } => 8 + sums.len() * 9,
+            Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
+            Self::Pulled { records } => {
+                let records = records.iter().map(|(at, state, _)| match state {
+                    ReplicaState::Present(bytes) => record_key(at) + 8 + bytes.len(),
+                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => {
+                        record_key(at) + 4
+                    }
+                });
+                records.sum()
+            }
+            Self::Push { records } => {
+                let records = records
+                    .iter()
+                    .map(|(at, bytes, _)| record_key(at) + 5 + bytes.len());
+                records.sum()
+            }
+            Self::Pushed { .. } | Self::AskRoots(_) => 8,
+            Self::Roots(Roots { pairs, .. }) => 20 + pairs.len() * 80,
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! `quorate dev`: runs a cluster of real processes on this machine.
+//!
+//! Creates certificates and configurations once, then starts one `quorate serve` per node, and
+//! waits until each is ready. In an existing directory the cluster keeps its data, and running
+//! nodes are not restarted. If the start fails, all new processes and files are removed.
+
+mod layout;
+mod network;
+mod node;
+
+use std::{
+    io::{self, Write as _},
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use self::{
+    layout::{DevDirectory, DevLock},
+    network::DevNetwork,
+    node::{DevNode, by_site},
+};
+use crate::cli::{
+    dispatch::ClusterConnections,
+    failure::Failure,
+    help::manual,
+    nodes::dev_options::{Dev, DevCommand, node_number},
+    shell::{
+        Shell,
+        complete::LineCompleter,
+        prompt::{Interrupt, Prompt},
+    },
+    terminal::{
+        output::{OutputFormat, exit_if_pipe_closed, line, note},
+        quoting::{program, quote},
+    },
+};
+
+/// The commands that only the prompt of `quorate dev` has, with their possible arguments.
+const OWN_WORDS: &[(&str, &[&str])] = &[
+    (":kill", NAMES),
+    (":start", NAMES),
+    (":stop", NAMES),
+    (":pause", NAMES),
+    (":resume", NAMES),
+    (":cut", NAMES),
+    (":heal", &[]),
+    (":quit", &[]),
+];
+const NAMES: &[&str] = &["n1", "n2", "n3", "n4", "n5"];
+
+/// The files and processes that starting the dev cluster has created so far, to remove after a failure.
+#[derive(Default)]
+struct Rollback {
+    made: Option<DevDirectory>,
+    started: Vec<DevNode>,
+}
+
+impl Rollback {
+    /// Kills the processes and removes the files. Ignores errors, because the original failure
+    /// matters more.
+    fn undo(self) {
+        for node in &self.started {
+            let _ = node.end("KILL");
+        }
+        if let Some(layout) = self.made {
+            let _ = layout.remove();
+        }
+    }
+}
+
+/// A cluster that is ready.
+struct ReadyCluster {
+    nodes: Vec<DevNode>,
+    took: Duration,
+    /// Whether some nodes were running before this program started.
+    shared: bool,
+}
+
+impl Dev {
+    pub(crate) async fn run(
+        &self,
+        connections: ClusterConnections,
+        format: OutputFormat,
+    ) -> Result<(), Failure> {
+        match &self.verb {
+            None => self.cluster(connections, format).await,
+            Some(DevCommand::Stop) => {
+                let stopped = stop_all(&self.dir)?;
+                let text = match stopped {
+                    1 => "stopped 1 node".to_owned(),
+                    _ => format!("stopped {stopped} nodes"),
+                };
+                answer(format, &json!({ "stopped": stopped }), &text)
+            }
+            Some(DevCommand::Add { site }) => self.add(site.as_deref(), format).await,
+            Some(DevCommand::Node { action, number }) => {
+                let node = DevNode::numbered(&self.dir, *number)?;
+                node.act(action).await?;
+                let json = json!({ "node": node.name, "done": action });
+                answer(format, &json, &format!("{action} {}", node.name))
+            }
+            Some(DevCommand::Cut {
+                site: Some(site), ..
+            }) => {
+                self.rewire(&DevNetwork::cut_site(&self.dir, site)?, format)
+                    .await
+            }
+            Some(DevCommand::Cut { numbers, .. }) => {
+                self.rewire(&DevNetwork::cut(&self.dir, numbers)?, format)
+                    .await
+            }
+            Some(DevCommand::Heal) => self.rewire(&DevNetwork::whole(&self.dir)?, format).await,
+        }
+    }
+
+    async fn rewire(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
+        network.apply().await?;
+        let json = json!({ "sides": network.names() });
+        answer(format, &json, &self.describe(network))
+    }
+
+    fn describe(&self, network: &DevNetwork) -> String {
+        network.describe(&format!("{} dev heal{}", program(), self.at()))
+    }
+
+    async fn add(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
+        let _lock = DevLock::take(&self.dir)?;
+        let layout = DevDirectory::of(&self.dir)?;
+        let node = layout.add(site)?;
+        let started = async {
+            node.check_ports()?;
+            // Put the new node on one side of any simulated network partition before it starts, or it
+            // would bridge the sides.
+            DevNetwork::of(&self.dir)?.apply().await?;
+            node.spawn()?;
+            node.wait_ready().await
+        };
+        if let Err(failure) = started.await {
+            // Ignore errors while clearing up: the original failure matters more.
+            let _ = node.end("KILL");
+            let _ = layout.undo_add(&node);
+            return Err(failure);
+        }
+        let name = &node.name;
+        let mut json = json!({
+            "node": name, "address": node.quic.to_string(), "http": node.http.to_string(),
+            "zone": node.zone,
+        });
+        if site.is_some() {
+            json["site"] = json!(node.site);
+        }
+        let text = format!(
+            "{name} has joined at {} and holds nothing yet\n  next      {program} ring stage join \
+             {name}\n            {program} ring plan",
+            node.quic,
+            program = program()
+        );
+        answer(format, &json, &text)
+    }
+
+    async fn cluster(
+        &self,
+        connections: ClusterConnections,
+        format: OutputFormat,
+    ) -> Result<(), Failure> {
+        let mut end = StopSignals::watch()?;
+        let mut done = Rollback::default();
+        // Biased: a signal comes before anything else.
+        let up = tokio::select! {
+            biased;
+            () = end.wanted() => Err(Failure::usage("interrupted before the cluster was ready")),
+            up = self.up(&mut done) => up,
+        };
+        let cluster = match up {
+            Ok(cluster) => cluster,
+            Err(failure) => {
+                done.undo();
+                return Err(failure);
+            }
+        };
+        let text = self.banner(format, &cluster)?;
+        let written = io::stdout().write_all(text.as_bytes());
+        if let Err(error) = written.and_then(|()| io::stdout().flush()) {
+            // Printing the banner failed, so nobody knows that the cluster is running. Stop it,
+            // unless it is meant to outlive this command.
+            if !self.detach && !cluster.shared {
+                stop_all(&self.dir)?;
+            }
+            exit_if_pipe_closed(&error);
+            return Err(error.into());
+        }
+        if self.detach {
+            return Ok(());
+        }
+        let prompted = self.prompt(connections, format, &mut end).await;
+        if cluster.shared {
+            let program = program();
+            let at = self.at();
+            note(&format!(
+                "the nodes were running before, and keep running; {program} dev stop{at} stops \
+                 them"
+            ));
+            return prompted;
+        }
+        stop_all(&self.dir).and(prompted)
+    }
+
+    async fn up(&self, done: &mut Rollback) -> Result<ReadyCluster, Failure> {
+        let began = Instant::now();
+        let _lock = DevLock::take(&self.dir)?;
+        if !DevDirectory::exists(&self.dir) {
+            done.made = Some(DevDirectory::make(&self.dir, &self.shape)?);
+        } else if self.fresh {
+            let shape = self.shape.with_defaults_from(&DevNode::all(&self.dir)?);
+            stop_all(&self.dir)?;
+            DevDirectory::of(&self.dir)?.remove()?;
+            done.made = Some(DevDirectory::make(&self.dir, &shape)?);
+        } else {
+            self.shape.check(&DevNode::all(&self.dir)?)?;
+        }
+        let network = DevNetwork::of(&self.dir)?;
+        if network.is_cut() {
+            note(&self.describe(&network));
+        }
+        let nodes = DevNode::all(&self.dir)?;
+        let idle = || nodes.iter().filter(|node| node.pid().is_none());
+        for node in idle() {
+            node.check_ports()?;
+        }
+        let idle: Vec<&DevNode> = idle().collect();
+        let shared = idle.len() < nodes.len();
+        for node in idle {
+            node.spawn()?;
+            done.started.push(node.clone());
+        }
+        for node in &nodes {
+            node.wait_ready().await?;
+        }
+        Ok(ReadyCluster {
+            nodes,
+            took: began.elapsed(),
+            shared,
+        })
+    }
+
+    /// Returns the `--dir` option for printed commands. It is empty for the default directory.
+    fn at(&self) -> String {
+        match self.dir.as_path() {
+            dir if dir == Path::new("quorate-dev") => String::new(),
+            dir => format!(" --dir {}", quote(dir.as_os_str().as_encoded_bytes())),
+        }
+    }
+
+    /// Returns the text that tells the user how to use the running cluster.
+    fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
+        let nodes = &cluster.nodes;
+        let dir = &self.dir;
+        let token = DevDirectory::token(dir)?;
+        let sites = by_site(nodes);
+        if format == OutputFormat::Json {
+            let nodes = nodes.iter().map(|node| {
+                let mut json = json!({
+                    "name": node.name, "address": node.quic.to_string(),
+                    "http": node.http.to_string(), "zone": node.zone,
+                    "redis": node.redis.to_string(),
+                });
+                if sites.len() > 1 {
+                    json["site"] = json!(node.site);
+                    json["profile"] = json!(dir.join(DevDirectory::profile_of(&node.site)));
+                }
+                json
+            });
+            let json = json!({
+                "ready": true, "nodes": nodes.collect::<Vec<_>>(), "token": token,
+                "profile": dir.join("client.toml"), "seconds": cluster.took.as_secs_f64(),
+            });
+            return Ok(format!("{json}\n"));
+        }
+        let program = program();
+        let at = self.at();
+        let shown = quote(dir.as_os_str().as_encoded_bytes());
+        let profile = match at.as_str() {
+            "" => String::new(),
+            _ => format!(" --profile {shown}/client.toml"),
+        };
+        let rows = nodes.iter().map(|node| {
+            let quic = node.quic.to_string();
+            let http = format!("http://{}/", node.http);
+            format!("  {:<5} {quic:<17} {http:<25} {}", node.name, node.zone)
+        });
+        let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
+            let names: Vec<&str> = own.iter().map(|node| node.name.as_str()).collect();
+            let file = DevDirectory::profile_of(site);
+            format!(
+                "  site {site}: {}   --profile {shown}/{file}",
+                names.join(" ")
+            )
+        });
+        let rows = rows.chain(of_sites).collect::<Vec<_>>().join("\n");
+        let http = nodes[0].http;
+        let side = match &sites[..] {
+            [_, .., (site, _)] => format!("--site {site}"),
+            _ => format!("n{}", nodes.len()),
+        };
+        let stop = if self.detach {
+            format!("  stop it   {program} dev stop{at}\n")
+        } else {
+            String::new()
+        };
+        let redis = nodes[0].redis.port();
+        // The token is in the fragment of the URL, which browsers do not send, so it appears in no
+        // log.
+        Ok(format!(
+            "quorate {}  dev cluster: {} node processes, data in {shown}
+
+  node  quic              http                      zone
+{rows}
+  ready in {:.2} s   TLS on (throw-away CA)
+
+  try       {program}{profile} put default hello world
+            {program}{profile} get default hello
+            {program}{profile} put default hello again --context last
+            curl -H \"Authorization: Bearer $(cat {shown}/http.token)\" \
+             http://{http}/kv/default/hello
+            REDISCLI_AUTH=$(cat {shown}/http.token) redis-cli -p {redis} incr visits
+  look      http://{http}/#token={token}
+  break it  {program} dev node kill n2{at}     (start, stop, pause, resume)
+            {program} dev cut {side}{at}     (dev heal ends it)
+{stop}",
+            env!("CARGO_PKG_VERSION"),
+            nodes.len(),
+            cluster.took.as_secs_f64(),
+        ))
+    }
+
+    /// Runs the commands typed at the prompt, until the input ends or a signal arrives.
+    async fn prompt(
+        &self,
+        mut connections: ClusterConnections,
+        format: OutputFormat,
+        end: &mut StopSignals,
+    ) -> Result<(), Failure> {
+        note(
+            "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
+        );
+        connections.target.profile = Some(self.dir.join("client.toml"));
+        let mut shell = Shell::new(connections, format);
+        let words = LineCompleter::new(manual::grammar(), OWN_WORDS);
+        let mut prompt = Prompt::start("dev> ", Interrupt::Ends, words);
+        let terminal = prompt.is_terminal();
+        let commands = async {
+            while let Some(text) = prompt.next().await {
+                let text = text.trim_ascii();
+                match text.strip_prefix(b":") {
+                    Some(b"quit") => return,
+                    Some(verb) => {
+                        match run_prompt_command(&self.dir, &String::from_utf8_lossy(verb)).await {
+                            Ok(answer) => note(&answer),
+                            Err(failure) => note(&format!("error: {failure}")),
+                        }
+                    }
+                    None if matches!(text, b"exit" | b"quit") => return,
+                    None => shell.run_typed(text).await,
+                }
+            }
+            if !terminal {
+                // The input has ended. Keep the cluster running until a signal stops it.
+                std::future::pending::<()>().await;
+            }
+        };
+        // Biased: a signal comes before anything else.
+        tokio::select! {
+            biased;
+            () = end.wanted() => {
+                if terminal {
+                    // The line editor is still waiting for a key and cannot reset the terminal, so
+                    // reset it with `stty`.
+                    let _ = Command::new("stty").arg("sane").status();
+                }
+            }
+            () = commands => {}
+        }
+        Ok(())
+    }
+}
+
+/// The signals that end the program.
+struct StopSignals([Signal; 3]);
+
+impl StopSignals {
+    fn watch() -> Result<Self, Failure> {
+        Ok(Self([
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::hangup())?,
+        ]))
+    }
+
+    async fn wanted(&mut self) {
+        let [interrupt, terminate, hangup] = &mut self.0;
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    }
+}
+
+fn stop_all(dir: &Path) -> Result<usize, Failure> {
+    let nodes = DevNode::all(dir)?;
+    let running: Vec<&DevNode> = nodes.iter().filter(|node| node.ask_to_stop()).collect();
+    for node in &running {
+        node.end("TERM")?;
+    }
+    Ok(running.len())
+}
+
+/// Runs a command that only the dev prompt has, such as `:kill`, and returns its output.
+async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
+    let (action, who) = text.split_once(' ').unwrap_or((text, ""));
+    let words = who.split([' ', ',']).filter(|word| !word.is_empty());
+    let numbers: Result<Vec<u16>, String> = words.map(node_number).collect();
+    let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
+        ("heal", []) => DevNetwork::whole(dir)?,
+        ("heal", _) => return Err(Failure::usage(":heal ends all cuts, and takes no node")),
+        ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
+        (_, [number]) => {
+            DevNode::numbered(dir, *number)?.act(action).await?;
+            return Ok("ok".to_owned());
+        }
+        _ => return Err(Failure::usage("name one node, for example :kill n2")),
+    };
+    network.apply().await?;
+    Ok(network.describe(":heal"))
+}
+
+fn answer(format: OutputFormat, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
+    match format {
+        OutputFormat::Json => line(&json.to_string()),
+        OutputFormat::Table => line(text),
+    }
+}

@@ -1,0 +1,110 @@
+//! The options of `quorate dev`.
+
+use std::{path::PathBuf, time::Duration};
+
+use quorate_ring::SiteCounts;
+use quorate_server::view::text::{parse_duration, parse_origin};
+
+use crate::cli::examples::examples;
+
+/// Run a cluster on this machine.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Dev {
+    #[command(subcommand)]
+    pub(crate) verb: Option<DevCommand>,
+    #[command(flatten)]
+    pub(crate) shape: DevShape,
+    /// Directory for certificates, configuration and data.
+    #[arg(long, default_value = "quorate-dev", global = true)]
+    pub(crate) dir: PathBuf,
+    /// Stop the running nodes, delete their data, and start again with the same nodes, ports and zones.
+    #[arg(long)]
+    pub(crate) fresh: bool,
+    /// Return once the cluster is ready and leave it running.
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum DevCommand {
+    /// Stop all nodes.
+    #[command(after_help = examples(&["dev stop"]))]
+    Stop,
+    /// Start one more node, which joins the cluster and waits to enter its ring.
+    #[command(after_help = examples(&["dev add", "dev add --site us"]))]
+    Add {
+        /// The node's site, which may be a new one: that of n1 if not given.
+        #[arg(long)]
+        site: Option<String>,
+    },
+    /// Start, stop, kill, pause or resume one node.
+    #[command(after_help = examples(&["dev node kill n2", "dev node start n2"]))]
+    Node {
+        /// What to do with the node.
+        #[arg(value_parser = ["start", "stop", "kill", "pause", "resume"])]
+        action: String,
+        /// The node's name or number: n2, or 2.
+        #[arg(value_name = "NODE", value_parser = node_number)]
+        number: u16,
+    },
+    /// Cut the network between some nodes and all others. Clients still reach both sides.
+    ///
+    /// Packets vanish in both directions until `dev heal`, also if nodes restart. Cuts add up.
+    #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2", "dev cut --site us"]))]
+    Cut {
+        /// The nodes of one side: n3, or n1,n2.
+        #[arg(
+            value_name = "NODES",
+            required_unless_present = "site",
+            value_delimiter = ',',
+            value_parser = node_number
+        )]
+        numbers: Vec<u16>,
+        /// Take all nodes of this site as one side.
+        #[arg(long, conflicts_with = "numbers")]
+        site: Option<String>,
+    },
+    /// End all cuts of the network.
+    #[command(after_help = examples(&["dev heal"]))]
+    Heal,
+}
+
+/// The number of nodes, their ports, sites and zones.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DevShape {
+    /// How many nodes: 3 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(crate) nodes: Option<u16>,
+    /// Several sites, and how many nodes each has, such as eu=3,us=3.
+    #[arg(long, conflicts_with = "nodes", value_name = "SITE=N[,SITE=N]")]
+    pub(crate) sites: Option<SiteCounts>,
+    /// How long a packet takes from one site to another, such as 40ms.
+    #[arg(long, value_parser = parse_duration)]
+    pub(crate) delay: Option<Duration>,
+    /// QUIC port of the first node: 7400 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) base_port: Option<u16>,
+    /// HTTP port of the first node: 8400 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) base_http: Option<u16>,
+    /// Port of the first node for Redis clients: 1000 below its QUIC port if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) base_redis: Option<u16>,
+    /// How many zones the nodes are spread over: 1 if not given.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(crate) zones: Option<u16>,
+    /// What `MULTI` does with several keys: refuse it, or run it in order but not atomically.
+    #[arg(long, value_parser = ["refuse", "in-order"])]
+    pub(crate) redis_multi: Option<String>,
+    /// Web pages that may use the nodes from a browser (CORS), such as `http://localhost:5173`.
+    #[arg(long, value_name = "ORIGIN[,ORIGIN]", value_delimiter = ',', value_parser = parse_origin)]
+    pub(crate) http_origins: Option<Vec<String>>,
+}
+
+/// Parses the number of a node: `n2` or `2`.
+pub(crate) fn node_number(text: &str) -> Result<u16, String> {
+    let digits = text.strip_prefix('n').unwrap_or(text);
+    digits
+        .parse()
+        .map_err(|_| format!("{text:?} is no node: n1, n2, ..."))
+}
