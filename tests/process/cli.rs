@@ -1,20 +1,13 @@
 //! The command line as users and scripts see it: output, JSON and exit codes.
 
-mod activity;
-mod advice;
 mod backup;
 mod backup_security;
 mod cut;
 mod data;
-mod disks;
 mod documents;
-mod feed;
-mod hardship;
 mod import;
 mod init;
 mod joining;
-mod loads;
-mod lock;
 mod maintenance;
 mod manual;
 mod process;
@@ -22,12 +15,11 @@ mod readme;
 mod redis;
 mod refusals;
 mod releases;
-mod stolen;
 mod swap;
 
-use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
+use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 
-use quorate_harness::{Dev, ended};
+use quorate_harness::{Dev, ended, words};
 
 #[test]
 fn a_value_is_written_read_replaced_and_deleted() {
@@ -482,4 +474,27 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
     assert_eq!(exits, [0, 0, 3, 2, 0]);
     assert_eq!(said[1]["siblings"][0]["value"], "two words");
     assert_eq!(said[4]["items"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
+    let dev = Dev::start();
+    dev.refused(4, "unknown_outcome", &words("get default k --wait 100ms"));
+    let mut wait = words("get default k --wait 2m");
+    let mut seen = Vec::new();
+    for change in [
+        "put default k one",
+        "delete default k",
+        "put default k two --ttl 3s",
+        "cluster status",
+    ] {
+        let got = thread::scope(|scope| {
+            let waiter = scope.spawn(|| dev.run(&wait));
+            dev.ok(&words(change));
+            waiter.join().unwrap()
+        });
+        seen.push(got.values().join(","));
+        wait = words(format!("get default k --wait 2m --unless {}", got.context()).leak());
+    }
+    assert_eq!(seen, ["one", "", "two", ""]);
 }

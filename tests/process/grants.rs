@@ -7,13 +7,13 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, WAIT_MAX, wait_until, words};
-use serde_json::json;
-
-use crate::{
-    cluster::redis_client::{Redis, begins},
-    http::ask::{HttpClient, read_response},
+use quorate_harness::{
+    Dev, WAIT_MAX,
+    http::{HttpClient, read_response},
+    redis::{Redis, begins},
+    wait_until, words,
 };
+use serde_json::json;
 
 fn token(dev: &Dev, options: &str) -> String {
     let made = dev.ok(&words(&format!("tls token --ca quorate-dev/ca {options}")));

@@ -1,13 +1,8 @@
 //! The HTTP interface of real nodes: data, JSON, metrics and events.
 
-pub(crate) mod ask;
 mod buckets;
-mod busy;
-mod capacity;
 mod deletes;
 mod feed;
-mod floods;
-mod hanging_reads;
 mod items;
 mod routing;
 mod saved;
@@ -16,14 +11,12 @@ mod traces;
 mod unused;
 mod values;
 
-use ask::{HttpClient, HttpResponse};
-use quorate_harness::{Dev, signal, wait_until};
+use quorate_harness::{
+    Dev,
+    http::{HttpClient, HttpResponse},
+    signal, wait_until,
+};
 use serde_json::{Value, json};
-
-/// Returns the metrics of a node.
-pub(crate) fn metrics(dev: &Dev, number: u16) -> String {
-    String::from_utf8(HttpClient::of(dev, number).get("/metrics", &[]).body).unwrap()
-}
 
 /// Returns the values in the answer to a read, sorted.
 fn values(answer: &HttpResponse) -> Vec<String> {

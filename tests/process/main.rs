@@ -1,5 +1,8 @@
 //! The tests that start real processes. They cover what the simulator cannot: sockets, files,
 //! signals, and the programs that users run.
+//!
+//! This is the first tier, which `cargo test` runs against unoptimised programs. Tests with long faults,
+//! heavy load or large data belong in `faults`.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +12,10 @@
 
 mod cli;
 mod cluster;
-mod conformance;
+/// The suite itself injects faults and waits for leases, so it runs in the second tier.
+mod conformance {
+    mod documents;
+}
 mod grants;
 mod http;
 mod load;

@@ -6,10 +6,11 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_client::{Client, ErrorCode};
-use quorate_harness::{Dev, WAIT_MAX, signal, wait_until, words};
-
-use crate::http::ask::{HttpClient, read_response};
+use quorate_harness::{
+    Dev, WAIT_MAX,
+    http::{HttpClient, read_response},
+    signal, wait_until, words,
+};
 
 type Socket = BufReader<TcpStream>;
 
@@ -21,15 +22,11 @@ fn token(dev: &Dev, options: &str) -> [String; 2] {
     ["token", "id"].map(|field| made.json[field].as_str().unwrap().to_owned())
 }
 
-fn log(dev: &Dev) -> String {
-    fs::read_to_string(dev.path("node1/node.log")).unwrap()
-}
-
 fn wait_for_audit(dev: &Dev, parts: &[&str]) {
     let has_all =
         |line: &str| line.contains(" audit: ") && parts.iter().all(|part| line.contains(part));
     wait_until(&format!("the audit log has {parts:?}"), || {
-        log(dev).lines().any(has_all)
+        dev.log(1).lines().any(has_all)
     });
 }
 
@@ -144,7 +141,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
         .unwrap();
         signal(dev.pid(1).unwrap(), "HUP");
         wait_until("the node says so", || {
-            log(&dev).contains("the reload failed")
+            dev.log(1).contains("the reload failed")
         });
         fs::write(file, text).unwrap();
     });
@@ -158,7 +155,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
         &dev,
         &["dev-admin", "127.0.0.1:", "flush redis", "outcome=\"ok\""],
     );
-    assert!(!log(&dev).contains("quorate1."));
+    assert!(!dev.log(1).contains("quorate1."));
 }
 
 #[test]
@@ -188,80 +185,7 @@ fn refusals_neither_flood_nor_forge_the_audit_log() {
     );
     wait_for_audit(&dev, &["refused", "shop", "mine"]);
     wait_for_audit(&dev, &["refusals suppressed", "noisy", "count="]);
-    let log = log(&dev);
+    let log = dev.log(1);
     assert!((1..500).contains(&log.matches("action=\"AUTH\"").count()));
     assert!(!log.contains("hunter2") && !log.contains("\nforged"));
-}
-
-#[tokio::test]
-async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
-    let dev = Dev::start();
-    dev.ok(&words(
-        "tls client --ca quorate-dev/ca --role write --name app --scoped --out quorate-dev/app",
-    ));
-    fs::copy(dev.path("app/client.pem"), dev.path("first.pem")).unwrap();
-    dev.ok(&words("tls renew --ca quorate-dev/ca quorate-dev/app"));
-    dev.ok(&words("access grant app --read default"));
-    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
-    fs::write(dev.path("app.toml"), profile.replace("client/", "app/")).unwrap();
-    dev.refused(
-        7,
-        "denied",
-        &words("put default k v --profile quorate-dev/app.toml"),
-    );
-    let profile = quorate_client::Profile::load(dev.path("app.toml")).unwrap();
-    let bucket = Client::connect(&profile).await.unwrap().bucket("default");
-    bucket.get("k").send().await.unwrap();
-
-    dev.ok(&words("access revoke --cert quorate-dev/first.pem"));
-    let closed = async {
-        loop {
-            match bucket.get("k").send().await {
-                Err(error) if error.to_string().contains("quorate tls client") => {
-                    return error.code();
-                }
-                _ => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
-            }
-        }
-    };
-    assert_eq!(
-        tokio::time::timeout(WAIT_MAX, closed).await,
-        Ok(ErrorCode::Denied)
-    );
-    let refused = dev.refused(
-        7,
-        "denied",
-        &words("get default k --profile quorate-dev/app.toml"),
-    );
-    assert!(refused.json.to_string().contains("revoked"));
-
-    // A member's connections end in both directions.
-    dev.ok(&words(
-        "tls renew --ca quorate-dev/ca quorate-dev/node3/tls --expires 8s",
-    ));
-    dev.node("kill", 3);
-    dev.run(&words("dev node start 3"));
-    wait_until("node 1 no longer sends to node 3", || {
-        log(&dev)
-            .lines()
-            .any(|line| line.contains("peer=\"n3\"") && line.contains("expired"))
-    });
-
-    // Without a majority, the error has the id for `revoked_tokens`.
-    dev.node("kill", 2);
-    let failed = dev.through(
-        1,
-        &words("access revoke --cert quorate-dev/client/client.pem --yes --timeout 2s"),
-    );
-    let said = failed.json.to_string();
-    let (before, _) = said.split_once("\\\" to revoked_tokens").expect(&said);
-    let id = before.rsplit('"').next().unwrap();
-    let file = dev.path("node1/node.toml");
-    let text = fs::read_to_string(&file).unwrap();
-    fs::write(file, format!("revoked_tokens = [\"{id}\"]\n{text}")).unwrap();
-    signal(dev.pid(1).unwrap(), "HUP");
-    wait_until("the file is accepted", || {
-        log(&dev).contains("were reloaded")
-    });
-    assert_eq!(dev.through(1, &words("bucket list")).exit, 7);
 }

@@ -1,9 +1,7 @@
 //! Documents on the command line, over HTTP, and in exports and backups. The parts share one cluster.
 
-use quorate_harness::{Dev, ended, words};
+use quorate_harness::{Dev, ended, http::HttpClient, output::printed, words};
 use serde_json::json;
-
-use crate::http::ask::HttpClient;
 
 const MERGE_PATCH: (&str, &str) = (
     "Content-Type",
@@ -30,15 +28,6 @@ fn documents_and_their_conflicts_pass_through_every_interface() {
     make_conflicts(&dev);
     show_conflicts(&dev);
     restore_conflicts(&dev);
-    restore_outgrown(&dev);
-}
-
-/// Runs a command that must succeed, and returns what it prints.
-#[track_caller]
-fn printed(dev: &Dev, line: &str) -> String {
-    let output = dev.plain(&words(line)).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 fn patch_on_the_command_line(dev: &Dev) {
@@ -236,28 +225,4 @@ fn restore_conflicts(dev: &Dev) {
     printed(dev, r#"patch again ann {"n":0,"new":1}"#);
     dev.ok(&words("restore monday --as again --replace"));
     assert_eq!(export("again"), monday);
-}
-
-/// Merges can make a document larger than any write.
-fn restore_outgrown(dev: &Dev) {
-    let text = "x".repeat(3 << 20);
-    let line = |value: serde_json::Value| {
-        json!({"key": "big", "siblings": [{"value": value.to_string()}]}).to_string()
-    };
-    let whole = line(json!({"a": text, "b": {"c": null, "d": text}}));
-    let import = |line: &str| dev.feed(&words("import large -"), line.as_bytes());
-    dev.ok(&words("bucket create large --mode document"));
-    let refused = import(&whole);
-    let errors = ended(&refused).json["errors"].to_string();
-    assert!(errors.contains("--value-bytes-max 4194304"), "{errors}");
-    dev.ok(&words("bucket set large --value-bytes-max 4194304"));
-    // An interrupted run has left the first part.
-    for line in [&line(json!({"a": text})), &whole] {
-        assert_eq!(ended(&import(line)).exit, 0);
-    }
-    dev.ok(&words("backup outgrown --bucket large"));
-    dev.ok(&words("restore outgrown --as restored"));
-    let restored: serde_json::Value =
-        serde_json::from_str(&printed(dev, "get restored big --value")).unwrap();
-    assert!(line(restored) == whole);
 }

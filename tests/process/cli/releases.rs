@@ -2,11 +2,8 @@
 
 use std::{fs, path::Path, process::Command};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::HttpClient, output::export, redis::Redis, wait_until, words};
 use serde_json::{Value, json};
-
-use super::backup::export;
-use crate::{cluster::redis_client::Redis, http::ask::HttpClient};
 
 const NODES: u16 = 4;
 

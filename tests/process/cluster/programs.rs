@@ -1,72 +1,9 @@
-//! Programs that use the client library while nodes die.
+//! Programs that use the client library.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::BTreeSet;
 
-use quorate_client::{ErrorCode, Got, blocking};
+use quorate_client::blocking;
 use quorate_harness::{Dev, example, wait_until};
-
-use super::hold;
-
-/// Returns the greatest number among the values, or zero if there is none.
-fn number(got: &Got) -> u64 {
-    let values = got.siblings.iter().map(|sibling| &sibling.value);
-    let numbers = values.filter_map(|value| std::str::from_utf8(value).ok()?.parse().ok());
-    numbers.max().unwrap_or(0)
-}
-
-/// With r = w = 1, nodes are killed and return without the latest writes. A session reads what it
-/// wrote, or gets an error, but never an older value.
-#[test]
-fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
-    let dev = Dev::start();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let stop = Arc::new(AtomicBool::new(false));
-    let client = runtime.block_on(dev.client());
-    let done = stop.clone();
-    let task = runtime.spawn(async move {
-        let session = client.session().bucket("default");
-        let mut written = 0;
-        let mut stale = 0;
-        let mut read = 0;
-        let mut next = 0;
-        while !done.load(Ordering::Relaxed) {
-            next += 1;
-            let put = session.put("k", next.to_string()).w(1);
-            if put.timeout(Duration::from_secs(1)).send().await.is_ok() {
-                written = next;
-            }
-            for _ in 0..3 {
-                let get = session.get("k").r(1);
-                match get.timeout(Duration::from_millis(300)).send().await {
-                    Ok(got) => {
-                        assert!(written <= number(&got), "{written} was written: {got:?}");
-                        written = written.max(number(&got));
-                        read += 1;
-                    }
-                    Err(error) if error.code() == ErrorCode::Stale => stale += 1,
-                    Err(_) => {}
-                }
-            }
-        }
-        (written, read, stale)
-    });
-    for number in [1, 2, 3, 1, 2, 3] {
-        dev.node("kill", number);
-        hold();
-        dev.node("start", number);
-    }
-    stop.store(true, Ordering::Relaxed);
-    let (written, read, stale) = runtime.block_on(task).expect("it does not panic");
-    eprintln!("{written} written, {read} read, {stale} stale");
-    assert!(read > 100, "{read}");
-}
 
 #[test]
 fn a_program_without_async_writes_reads_lists_and_deletes() {

@@ -1,9 +1,11 @@
 //! The hash commands of the Redis port, on the top fields of documents.
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins},
+    wait_until, words,
+};
 use serde_json::json;
-
-use super::redis_client::{Redis, begins};
 
 #[test]
 fn a_document_is_a_hash_of_its_top_fields() {

@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeSet, thread};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins, encode},
+    wait_until, words,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, begins, encode};
 
 /// Sends commands that are separated by commas, and returns the last reply.
 fn last_of(redis: &mut Redis, commands: &str) -> Value {
@@ -217,26 +219,6 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
 }
 
 #[test]
-fn a_node_that_is_not_ready_still_selects_a_database() {
-    let dev = Dev::start();
-    (2..=3).for_each(|number| dev.node("kill", number));
-    // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
-    // On a slow machine the client may miss that time, and then the node starts again.
-    wait_until("a client meets the node while it loads", || {
-        dev.node("kill", 1);
-        thread::scope(|scope| {
-            scope.spawn(|| dev.run(&words("dev node start 1")));
-            let mut redis = Redis::open(&dev, 1);
-            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
-            let client = redis.try_ask("CLIENT INFO")?;
-            assert!(client.to_string().contains(" db=1"), "{client}");
-            // A node that still loads after `SELECT` was loading during it.
-            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
-        })
-    });
-}
-
-#[test]
 fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
     let dev = Dev::of(1);
     let mut gone = Redis::ready(&dev, 1);
@@ -272,4 +254,44 @@ fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
     let script = "redis.call('SET', KEYS[1], 1) return redis.call('TTL', KEYS[1])";
     redis.write(&encode(["EVAL", script, "1", "key"])).unwrap();
     assert_eq!(redis.read(), 3600);
+}
+
+#[test]
+fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create redis-1 --sorted"));
+    dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
+    let mut redis = Redis::open(&dev, 1);
+    let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
+    let mut expect = |lines: &[(&str, &str)]| {
+        for (command, answer) in lines {
+            let line = redis.ask(command);
+            let is_number = line
+                .as_i64()
+                .is_some_and(|number| *answer == format!(":{number}"));
+            assert!(is_number || begins(&line, answer), "{command}: {line}");
+        }
+    };
+    expect(&[
+        ("SELECT 2", "+OK"),
+        ("HINCRBY views post 3", ":3"),
+        ("HINCRBY views post 4", ":7"),
+        ("HSET views post 0", "-ERR"),
+        ("DEL views", ":1"),
+        ("HINCRBY views post 1", ":1"),
+        ("SELECT 1", "+OK"),
+        (&format!("SADD set {}", members.join(" ")), ":1500"),
+        ("SADD set m0001", ":0"),
+        ("SREM set m0000 none", ":1"),
+        ("SISMEMBER set m0000", ":0"),
+        ("SCARD set", ":1499"),
+        ("TYPE set", "+set"),
+        ("HSET hash b 2 a 1", ":2"),
+        ("LPUSH list a", "-ERR"),
+        ("EXPIRE set 10", "-ERR"),
+    ]);
+    assert_eq!(redis.ask("SMEMBERS set"), json!(members[1..]));
+    assert_eq!(redis.ask("HGETALL hash"), json!(["a", "1", "b", "2"]));
+    assert_eq!(redis.ask("DEL set hash none"), 2);
+    assert_eq!(redis.ask("EXISTS set hash"), 0);
 }

@@ -1,9 +1,10 @@
 //! No script ends a node by overflowing a native stack, neither in the compiler nor while it runs.
 
-use quorate_harness::Dev;
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins, encode},
+};
 use serde_json::Value;
-
-use super::redis_client::{Redis, begins, encode};
 
 /// Just below the maximum size of a script.
 const SOURCE_BYTES: usize = 65_000;

@@ -2,9 +2,7 @@
 
 use std::{fs, path::Path};
 
-use quorate_harness::workspace;
-
-use super::cases;
+use quorate_harness::{cases, workspace};
 
 /// Adds the sentences of all Markdown files under `path`, without their full stops. A heading, an item of a
 /// list and a cell of a table each end a sentence.

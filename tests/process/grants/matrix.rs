@@ -6,7 +6,13 @@
 use std::collections::BTreeSet;
 
 use quorate_client::tls::{Alpn, Credentials};
-use quorate_harness::{Dev, embedded::FrameClient, words};
+use quorate_harness::{
+    Dev,
+    embedded::FrameClient,
+    http::HttpClient,
+    redis::{Redis, begins},
+    words,
+};
 use quorate_wire::{
     AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorCode,
     ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRequest, Range,
@@ -16,10 +22,6 @@ use quorate_wire::{
 
 use self::Need::{Admin, Login, Nothing, Read, ReadAll, Write, WriteAll};
 use super::{connect, token};
-use crate::{
-    cluster::redis_client::{Redis, begins},
-    http::ask::HttpClient,
-};
 
 /// What a request needs. `Read` and `Write` are about the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

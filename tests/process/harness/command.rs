@@ -185,3 +185,13 @@ impl Dialogue {
         self.child.wait().unwrap().code()
     }
 }
+
+/// Starts a program with pipes for its input, output and errors.
+pub fn spawn(command: &mut Command) -> Child {
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
+}

@@ -90,6 +90,11 @@ impl Dev {
         self.dir.path().join("quorate-dev").join(name)
     }
 
+    /// Returns the log of a node.
+    pub fn log(&self, number: u16) -> String {
+        fs::read_to_string(self.path(&format!("node{number}/node.log"))).unwrap()
+    }
+
     /// Returns the admin token for HTTP and Redis clients.
     pub fn token(&self) -> String {
         let token = fs::read_to_string(self.path("http.token")).unwrap();

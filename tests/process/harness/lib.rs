@@ -11,15 +11,20 @@
     reason = "anything unexpected fails the test"
 )]
 
+pub mod cases;
 mod command;
 mod dev;
 pub mod embedded;
+pub mod http;
+pub mod output;
 mod ports;
 mod programs;
+pub mod redis;
 mod wait;
+pub mod writers;
 
 pub use command::{
-    Dialogue, Ended, bash, copy_dir, ended, files_with, quorate_in, run_in, signal, words,
+    Dialogue, Ended, bash, copy_dir, ended, files_with, quorate_in, run_in, signal, spawn, words,
 };
 pub use dev::{Dev, print_log_tail};
 pub use ports::Ports;

@@ -1,8 +1,6 @@
 //! Buckets and indexes are managed over HTTP.
 
-use quorate_harness::{Dev, wait_until};
-
-use super::ask::HttpClient;
+use quorate_harness::{Dev, http::HttpClient, wait_until};
 
 #[test]
 fn a_bucket_and_its_index_are_declared_changed_and_dropped() {

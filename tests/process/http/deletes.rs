@@ -1,9 +1,7 @@
 //! A delete without a context means the same alone, in a batch and on the command line.
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{Dev, http::HttpClient, words};
 use serde_json::json;
-
-use super::ask::HttpClient;
 
 #[test]
 fn a_delete_without_a_context_removes_the_value_or_is_refused() {

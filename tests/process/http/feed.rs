@@ -5,10 +5,12 @@ use std::{
     thread,
 };
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    http::{HttpClient, metrics},
+    wait_until, words,
+};
 use serde_json::json;
-
-use super::ask::HttpClient;
 
 #[test]
 fn a_read_waits_until_its_entity_tag_differs() {
@@ -95,7 +97,7 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
         "{resumed}"
     );
     assert!(
-        super::metrics(&dev, 1)
+        metrics(&dev, 1)
             .lines()
             .any(|line| line.starts_with("quorate_feed_log_bytes") && !line.ends_with(" 0"))
     );

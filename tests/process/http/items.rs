@@ -1,9 +1,7 @@
 //! Collections, counters and indexes over HTTP.
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{Dev, http::HttpClient, words};
 use serde_json::{Value, json};
-
-use super::ask::HttpClient;
 
 #[test]
 fn items_are_written_paged_and_found() {

@@ -2,10 +2,8 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::HttpClient, wait_until, words};
 use serde_json::json;
-
-use super::ask::HttpClient;
 
 #[test]
 fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {

@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, words};
-
-use super::ask::HttpClient;
+use quorate_harness::{Dev, http::HttpClient, words};
 
 /// What a client has saved of the bucket `flags`.
 struct Saved {

@@ -8,14 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use quorate_harness::{Dev, signal, wait_until};
+use quorate_harness::{Dev, http::HttpClient, signal, wait_until};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     crypto::ring,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
-
-use super::ask::HttpClient;
 
 fn trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();

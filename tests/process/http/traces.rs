@@ -13,9 +13,7 @@ use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest, trace::v1::Span,
 };
 use prost::Message as _;
-use quorate_harness::{Dev, wait_until};
-
-use super::ask::HttpClient;
+use quorate_harness::{Dev, http::HttpClient, wait_until};
 
 const CALLER: u64 = 0xca11;
 

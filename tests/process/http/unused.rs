@@ -1,9 +1,7 @@
 //! Input that a request does not use is refused by name, and nothing is applied.
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{Dev, http::HttpClient, words};
 use serde_json::{Value, json};
-
-use super::ask::HttpClient;
 
 #[track_caller]
 fn assert_refused(answer: &Value, name: &str, case: &str) {

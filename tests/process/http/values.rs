@@ -1,9 +1,7 @@
 //! What a value has beside its bytes: a content type, and a time to live that can be renewed.
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::HttpClient, wait_until, words};
 use serde_json::json;
-
-use super::ask::HttpClient;
 
 const HTML: (&str, &str) = ("Content-Type", "text/html; charset=utf-8");
 

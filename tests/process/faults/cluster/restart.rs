@@ -6,9 +6,7 @@ use std::sync::{
 };
 
 use quorate_client::Client;
-use quorate_harness::{Dev, wait_until};
-
-use super::hold;
+use quorate_harness::{Dev, wait_until, writers::hold};
 
 const CLIENTS: usize = 8;
 

@@ -2,10 +2,8 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::HttpClient, redis::Redis, wait_until, words};
 use serde_json::Value;
-
-use crate::{cluster::redis_client::Redis, http::ask::HttpClient};
 
 /// Runs a command through n1 until it succeeds.
 fn admin(dev: &Dev, line: &str) -> Value {

@@ -5,22 +5,20 @@
 //!
 //! `QUORATE_LIBRARIES` names the libraries, by default `rust`. `ONLY` selects cases by a part of their title.
 
-mod cases;
-mod documents;
 mod proxy;
 mod rust;
 
 use std::{env, process::Command, thread, time::Duration};
 
-use quorate_harness::{Dev, Dialogue, wait_until, words, workspace};
+use quorate_harness::{
+    Dev, Dialogue,
+    cases::{self, Case, Terms},
+    wait_until, words, workspace,
+};
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
 
-use self::{
-    cases::{Case, Terms},
-    proxy::Proxy,
-    rust::RustDriver,
-};
+use self::{proxy::Proxy, rust::RustDriver};
 
 enum Driver {
     Rust(RustDriver),

@@ -3,10 +3,12 @@
 
 use std::{collections::BTreeSet, thread};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins, encode},
+    wait_until, words,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, begins, encode};
 
 /// The kinds of bucket, each with its letter in [`ROWS`]. A capital letter stands for a sorted bucket.
 const KINDS: [(char, &str); 8] = [

@@ -1,8 +1,8 @@
-//! Waiting, feeds and locks on the command line, and backups that use a feed.
+//! Feeds and locks on the command line, and backups that use a feed.
 
-use std::{fs, process::Stdio, thread};
+use std::{fs, process::Stdio};
 
-use quorate_harness::{Dev, ended, signal, wait_until, words};
+use quorate_harness::{Dev, ended, http::metrics, signal, wait_until, words};
 
 /// Returns the sorted lines that a command prints.
 fn lines(dev: &Dev, line: &str) -> Vec<String> {
@@ -22,29 +22,6 @@ fn fill(dev: &Dev, keys: usize) {
     let text: String = (0..keys).map(|n| n.to_string() + "\tfirst\n").collect();
     let imported = ended(&dev.feed(&words("import default - --format tsv"), text.as_bytes()));
     assert_eq!(imported.json["imported"], keys);
-}
-
-#[test]
-fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
-    let dev = Dev::start();
-    dev.refused(4, "unknown_outcome", &words("get default k --wait 100ms"));
-    let mut wait = words("get default k --wait 2m");
-    let mut seen = Vec::new();
-    for change in [
-        "put default k one",
-        "delete default k",
-        "put default k two --ttl 3s",
-        "cluster status",
-    ] {
-        let got = thread::scope(|scope| {
-            let waiter = scope.spawn(|| dev.run(&wait));
-            dev.ok(&words(change));
-            waiter.join().unwrap()
-        });
-        seen.push(got.values().join(","));
-        wait = words(format!("get default k --wait 2m --unless {}", got.context()).leak());
-    }
-    assert_eq!(seen, ["one", "", "two", ""]);
 }
 
 #[test]
@@ -123,7 +100,7 @@ fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
     let listings = || -> usize {
         let is_listing = |line: &&str| line.starts_with(r#"quorate_requests_total{op="keys""#);
         let of_node = |number| {
-            let metrics = crate::http::metrics(&dev, number);
+            let metrics = metrics(&dev, number);
             let counts = metrics
                 .lines()
                 .filter(is_listing)

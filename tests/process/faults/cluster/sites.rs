@@ -3,14 +3,14 @@
 use std::fs;
 
 use quorate_client::{Client, ConnectError};
-use quorate_harness::{Dev, files_with, wait_until, words};
-use serde_json::{Value, json};
-
-use super::{
-    redis_client::{Redis, begins},
-    writing,
+use quorate_harness::{
+    Dev, files_with,
+    http::{HttpClient, metrics},
+    redis::{Redis, begins},
+    wait_until, words,
+    writers::writing,
 };
-use crate::http::ask::HttpClient;
+use serde_json::{Value, json};
 
 /// The first node of eu, and of us, in a cluster of `eu=3,us=3`.
 const SIDES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
@@ -154,7 +154,7 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
             .then_some(())
             .ok_or_else(|| sites.clone())
     });
-    assert!(crate::http::metrics(&dev, 1).contains("quorate_site_lag_seconds{site=\"us\"}"));
+    assert!(metrics(&dev, 1).contains("quorate_site_lag_seconds{site=\"us\"}"));
 }
 
 #[test]

@@ -2,10 +2,8 @@
 
 use std::{process::Stdio, thread, time::Duration};
 
-use quorate_harness::{Dev, wait_until};
+use quorate_harness::{Dev, wait_until, writers::writing};
 use serde_json::Value;
-
-use super::writing;
 
 /// Runs a command through a node. Returns its answer, or `None` if it fails.
 fn asked(dev: &Dev, node: u16, args: &[&str]) -> Option<Value> {

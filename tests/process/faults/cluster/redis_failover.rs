@@ -1,11 +1,13 @@
 //! Redis clients learn which nodes serve them, and get a reason to leave a node that does not.
 
-use std::{collections::BTreeSet, io::ErrorKind, net::TcpStream};
+use std::{collections::BTreeSet, io::ErrorKind, net::TcpStream, thread};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins},
+    wait_until, words,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, begins};
 
 /// Asks on a new connection, since a node that loses its quorum for a moment closes the old ones.
 fn ask(dev: &Dev, number: u16, command: &str) -> Value {
@@ -145,4 +147,24 @@ fn info_counts_clients_and_commands() {
         redis.ask("INFO cluster"),
         "# Cluster\r\ncluster_enabled:0\r\n"
     );
+}
+
+#[test]
+fn a_node_that_is_not_ready_still_selects_a_database() {
+    let dev = Dev::start();
+    (2..=3).for_each(|number| dev.node("kill", number));
+    // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
+    // On a slow machine the client may miss that time, and then the node starts again.
+    wait_until("a client meets the node while it loads", || {
+        dev.node("kill", 1);
+        thread::scope(|scope| {
+            scope.spawn(|| dev.run(&words("dev node start 1")));
+            let mut redis = Redis::open(&dev, 1);
+            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
+            let client = redis.try_ask("CLIENT INFO")?;
+            assert!(client.to_string().contains(" db=1"), "{client}");
+            // A node that still loads after `SELECT` was loading during it.
+            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
+        })
+    });
 }

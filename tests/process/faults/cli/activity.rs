@@ -1,12 +1,12 @@
 //! An operator finds a hot key and a paused replica with `top` and `slow`.
 
-use quorate_harness::{Dev, wait_until, words};
-use serde_json::{Value, json};
-
-use crate::{
-    cluster::redis_client::Redis,
-    http::{ask::HttpClient, metrics},
+use quorate_harness::{
+    Dev,
+    http::{HttpClient, metrics},
+    redis::Redis,
+    wait_until, words,
 };
+use serde_json::{Value, json};
 
 /// The hot key tries to clear the operator's screen.
 const HOT: &str = "hot\x1b[2J";

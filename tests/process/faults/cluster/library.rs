@@ -3,7 +3,7 @@
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use quorate_client::{Batch, Client, ErrorCode};
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::metrics, wait_until, words};
 use tokio::task::JoinSet;
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -77,7 +77,7 @@ async fn the_keys_of_a_batch_share_messages_and_syncs_and_keep_their_outcomes() 
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(1));
     let bucket = builder.connect().await.unwrap().bucket("default");
     let count = |name: &str| -> usize {
-        let metrics = crate::http::metrics(&dev, 1);
+        let metrics = metrics(&dev, 1);
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
         value.unwrap().trim().parse().unwrap()
     };

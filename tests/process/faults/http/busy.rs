@@ -2,12 +2,9 @@
 
 use std::{io::Write as _, net::TcpStream};
 
-use quorate_harness::{Dev, wait_until};
+use quorate_harness::{Dev, http::HttpClient, wait_until};
 
-use super::{
-    ask::HttpClient,
-    capacity::{CONNECTIONS_MAX, assert_refused, with_few_files},
-};
+use super::capacity::{CONNECTIONS_MAX, assert_refused, with_few_files};
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.
 fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {

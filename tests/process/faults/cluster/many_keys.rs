@@ -2,11 +2,8 @@
 
 use std::io::Write as _;
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, http::HttpClient, redis::Redis, wait_until, words};
 use serde_json::{Value, json};
-
-use super::redis_client::Redis;
-use crate::http::ask::HttpClient;
 
 const KEYS: u32 = 1_000;
 

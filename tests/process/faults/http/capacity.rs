@@ -6,9 +6,11 @@ use std::{
 };
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use quorate_harness::{Dev, bash, wait_until};
-
-use super::ask::{HttpClient, HttpResponse, read_response};
+use quorate_harness::{
+    Dev, bash,
+    http::{HttpClient, HttpResponse, read_response},
+    wait_until,
+};
 
 /// The limits of a node with 1,024 files.
 pub(super) const CONNECTIONS_MAX: usize = 294;

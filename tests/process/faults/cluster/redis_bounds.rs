@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, WAIT_MAX, wait_until};
+use quorate_harness::{
+    Dev, WAIT_MAX,
+    redis::{Redis, encode},
+    wait_until,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, encode};
 
 /// Only the limit of time ends this script.
 const SLOW: &str = "local s = ('1'):rep(4e6) while s + 1 do end";

@@ -243,3 +243,24 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }
+
+/// After the second change, no configuration names the node, and it still takes itself for a member.
+#[test]
+fn a_node_that_was_given_up_long_ago_can_join_again() {
+    let dev = Dev::of(4);
+    dev.wait_until_settled();
+    dev.ok(&["put", "default", "key", "v", "--w", "3"]);
+    dev.node("kill", 4);
+    dev.change_ring(&["remove", "n4", "--dead"]);
+    dev.change_ring(&["weight", "n1", "2"]);
+    dev.node("start", 4);
+    let join = ["ring", "stage", "join", "n4"];
+    wait_until("n4 has asked to join", || dev.through(1, &join).result());
+    let plan = dev.through(1, &["ring", "plan"]).json;
+    let commit = ["ring", "commit", plan["digest"].as_str().unwrap()];
+    wait_until("n4 is empty", || dev.through(1, &commit).result());
+    let waited = dev.through(1, &["ring", "wait", "--timeout", "4m"]);
+    waited.result().unwrap();
+    let got = dev.through(4, &["get", "default", "key", "--r", "3"]);
+    assert_eq!(got.values(), ["v"]);
+}

@@ -9,26 +9,28 @@ use std::{
     time::Duration,
 };
 
-use quorate_harness::{Dev, WAIT_MAX, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-pub(crate) struct Redis(BufReader<TcpStream>);
+use crate::{Dev, WAIT_MAX, wait_until};
+
+/// A connection to the Redis port of a node.
+pub struct Redis(BufReader<TcpStream>);
 
 /// Returns the bytes of a command with these words.
-pub(crate) fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+pub fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
     let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
     let words: Vec<_> = words.into_iter().map(bulk).collect();
     format!("*{}\r\n{}", words.len(), words.concat())
 }
 
 /// True if the reply is a string or an error that begins with `prefix`.
-pub(crate) fn begins(reply: &Value, prefix: &str) -> bool {
+pub fn begins(reply: &Value, prefix: &str) -> bool {
     reply.as_str().is_some_and(|text| text.starts_with(prefix))
 }
 
 impl Redis {
     /// Connects and authenticates. Returns `None` if the node does not answer within `timeout`.
-    pub(crate) fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
+    pub fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(timeout)).ok()?;
         stream.set_write_timeout(Some(timeout)).ok()?;
@@ -37,32 +39,33 @@ impl Redis {
     }
 
     /// Waits until the node accepts a connection.
-    pub(crate) fn open(dev: &Dev, number: u16) -> Self {
+    pub fn open(dev: &Dev, number: u16) -> Self {
         wait_until("the node accepts a connection", || {
             Self::connect(dev.ports.redis(number), &dev.token(), WAIT_MAX)
         })
     }
 
     /// Waits until the node also serves database 0.
-    pub(crate) fn ready(dev: &Dev, number: u16) -> Self {
+    pub fn ready(dev: &Dev, number: u16) -> Self {
         wait_until("the node serves database 0", || {
             let mut redis = Self::open(dev, number);
             (redis.try_ask("EXISTS nothing")? == 0).then_some(redis)
         })
     }
 
-    pub(crate) fn write(&mut self, bytes: &str) -> io::Result<()> {
+    /// Sends these bytes unchanged.
+    pub fn write(&mut self, bytes: &str) -> io::Result<()> {
         self.0.get_mut().write_all(bytes.as_bytes())
     }
 
     /// Sends a command whose words are separated by spaces.
-    pub(crate) fn send(&mut self, command: &str) {
+    pub fn send(&mut self, command: &str) {
         self.write(&encode(command.split(' ')))
             .expect("the connection is open");
     }
 
     /// Returns `None` if the connection has ended or timed out.
-    pub(crate) fn try_read(&mut self) -> Option<Value> {
+    pub fn try_read(&mut self) -> Option<Value> {
         let mut line = String::new();
         self.0.read_line(&mut line).ok()?;
         let line = line.strip_suffix("\r\n")?;
@@ -84,33 +87,49 @@ impl Redis {
         })
     }
 
-    pub(crate) fn read(&mut self) -> Value {
+    /// Reads the next reply.
+    pub fn read(&mut self) -> Value {
         self.try_read().expect("the connection is open")
     }
 
     /// Returns `None` if the outcome is unknown.
-    pub(crate) fn try_ask(&mut self, command: &str) -> Option<Value> {
+    pub fn try_ask(&mut self, command: &str) -> Option<Value> {
         self.write(&encode(command.split(' '))).ok()?;
         self.try_read()
     }
 
-    pub(crate) fn ask(&mut self, command: &str) -> Value {
+    /// Sends a command whose words are separated by spaces, and reads its reply.
+    pub fn ask(&mut self, command: &str) -> Value {
         self.try_ask(command).expect("the connection is open")
     }
 
     /// Waits until the node closes the connection. Returns the number of bytes that were still unread.
-    pub(crate) fn read_to_end(mut self) -> usize {
+    pub fn read_to_end(mut self) -> usize {
         self.0
             .read_to_end(&mut Vec::new())
             .expect("the node closes the connection")
     }
 
     /// Returns a field of `INFO`.
-    pub(crate) fn field(&mut self, name: &str) -> String {
+    pub fn field(&mut self, name: &str) -> String {
         let info = self.ask("INFO");
         let prefix = format!("{name}:");
         let mut lines = info.as_str().unwrap().lines();
         let value = lines.find_map(|line| line.strip_prefix(&prefix));
         value.expect(name).to_owned()
     }
+}
+
+/// Returns a client of node 1, once its messages reach the other nodes.
+pub fn publisher(dev: &Dev) -> Redis {
+    let mut publisher = Redis::ready(dev, 1);
+    for node in [2, 3] {
+        let mut probe = Redis::ready(dev, node);
+        probe.ask("SUBSCRIBE probe");
+        wait_until("the nodes are connected", || {
+            publisher.ask("PUBLISH probe x");
+            probe.ask("PING") == json!(["message", "probe", "x"])
+        });
+    }
+    publisher
 }

@@ -6,81 +6,96 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, WAIT_MAX};
 use serde_json::Value;
 
+use crate::{Dev, WAIT_MAX};
+
 /// The HTTP interface of one node, and the client's token.
-pub(crate) struct HttpClient {
+pub struct HttpClient {
     address: String,
-    pub(crate) token: String,
+    /// The bearer token. If it is empty, requests have no `Authorization` header.
+    pub token: String,
 }
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(crate) struct HttpResponse {
-    pub(crate) status: u16,
+pub struct HttpResponse {
+    /// The status code.
+    pub status: u16,
     headers: BTreeMap<String, String>,
-    pub(crate) body: Vec<u8>,
+    /// The body, as the node sent it.
+    pub body: Vec<u8>,
 }
 
 impl HttpResponse {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    /// Returns a header, whose name must be given in lower case.
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
 
-    pub(crate) fn json(&self) -> Value {
+    /// Parses the body as JSON.
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no json: {self:?}"))
     }
 
     /// Returns the error code in the body.
-    pub(crate) fn code(&self) -> String {
+    pub fn code(&self) -> String {
         self.json()["error"]["code"].as_str().unwrap().to_owned()
     }
 }
 
 impl HttpClient {
     /// Returns a client of this node, with the admin token.
-    pub(crate) fn of(dev: &Dev, number: u16) -> Self {
+    pub fn of(dev: &Dev, number: u16) -> Self {
         Self {
             address: dev.ports.http(number).to_string(),
             token: dev.token(),
         }
     }
 
-    pub(crate) fn with_token(&self, token: &str) -> Self {
+    /// Returns a client of the same node with another token.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
         Self {
             address: self.address.clone(),
             token: token.to_owned(),
         }
     }
 
-    pub(crate) fn without_token(&self) -> Self {
+    /// Returns an unauthenticated client of the same node.
+    #[must_use]
+    pub fn without_token(&self) -> Self {
         self.with_token("")
     }
 
-    pub(crate) fn get(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+    /// Sends a `GET` request.
+    pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("GET", path, headers, b"")
     }
 
-    pub(crate) fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> HttpResponse {
+    /// Sends a `PUT` request.
+    pub fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("PUT", path, headers, body)
     }
 
-    pub(crate) fn post(&self, path: &str, body: &[u8]) -> HttpResponse {
+    /// Sends a `POST` request.
+    pub fn post(&self, path: &str, body: &[u8]) -> HttpResponse {
         self.ask("POST", path, &[], body)
     }
 
     /// Returns the result of an operation that is alone in its batch.
-    pub(crate) fn in_batch(&self, operation: &Value) -> Value {
+    pub fn in_batch(&self, operation: &Value) -> Value {
         let body = format!(r#"{{"operations": [{operation}]}}"#);
         self.post("/kv/_batch", body.as_bytes()).json()["results"][0].take()
     }
 
-    pub(crate) fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+    /// Sends a `DELETE` request.
+    pub fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("DELETE", path, headers, b"")
     }
 
-    pub(crate) fn ask(
+    /// Sends a request on a new connection, and reads the response.
+    pub fn ask(
         &self,
         method: &str,
         path: &str,
@@ -94,7 +109,8 @@ impl HttpClient {
         self.raw(&bytes)
     }
 
-    pub(crate) fn head(
+    /// Returns the request line and headers. With a `length`, they ask the node to close the connection.
+    pub fn head(
         &self,
         method: &str,
         path: &str,
@@ -116,14 +132,15 @@ impl HttpClient {
         }
     }
 
-    pub(crate) fn connect(&self) -> TcpStream {
+    /// Opens a connection.
+    pub fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         stream
     }
 
     /// Sends these bytes unchanged. The node may close the connection before it has read them all.
-    pub(crate) fn raw(&self, bytes: &[u8]) -> HttpResponse {
+    pub fn raw(&self, bytes: &[u8]) -> HttpResponse {
         let stream = self.connect();
         let mut sending = stream.try_clone().unwrap();
         let bytes = bytes.to_vec();
@@ -136,7 +153,7 @@ impl HttpClient {
     }
 
     /// Opens the stream of server-sent events, which begins by replaying earlier events.
-    pub(crate) fn events(&self) -> EventStream {
+    pub fn events(&self) -> EventStream {
         let mut stream = self.connect();
         let head_bytes = self.head("GET", "/events", &[], None);
         stream.write_all(head_bytes.as_bytes()).unwrap();
@@ -148,7 +165,7 @@ impl HttpClient {
     }
 
     /// Returns all samples of `/metrics`, keyed by name and labels.
-    pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
+    pub fn metrics(&self) -> BTreeMap<String, f64> {
         let answer = self.get("/metrics", &[]);
         let text = String::from_utf8(answer.body).unwrap();
         assert!(text.ends_with("# EOF\n"), "OpenMetrics ends so");
@@ -162,11 +179,11 @@ impl HttpClient {
 }
 
 /// An open stream of events.
-pub(crate) struct EventStream(BufReader<TcpStream>);
+pub struct EventStream(BufReader<TcpStream>);
 
 impl EventStream {
     /// Waits for the first event that matches.
-    pub(crate) fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
+    pub fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
         loop {
             let mut line = String::new();
             assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the stream ended");
@@ -182,7 +199,7 @@ impl EventStream {
 }
 
 /// Reads the next response of a connection.
-pub(crate) fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
+pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
     let mut answer = head(reader);
     let length = answer
         .header("content-length")
@@ -223,4 +240,9 @@ fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
         headers,
         body: Vec::new(),
     }
+}
+
+/// Returns the metrics of a node.
+pub fn metrics(dev: &Dev, number: u16) -> String {
+    String::from_utf8(HttpClient::of(dev, number).get("/metrics", &[]).body).unwrap()
 }

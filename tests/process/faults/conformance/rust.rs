@@ -10,7 +10,7 @@ use quorate_client::{
     Batch, Bucket, Client, ContentType, Context, Feed, Get, Got, LockGuard, Outcome, Profile, Put,
     Result, Retry, Sibling, Write, Written,
 };
-use quorate_harness::WAIT_MAX;
+use quorate_harness::{WAIT_MAX, cases::Terms};
 use serde_json::{
     Value, json,
     value::{RawValue, to_raw_value},
@@ -20,8 +20,6 @@ use tokio::{
     task::JoinHandle,
     time::timeout,
 };
-
-use super::cases::Terms;
 
 pub(super) struct RustDriver {
     user: Arc<User>,

@@ -2,9 +2,7 @@
 
 use std::{fs, process::Command};
 
-use quorate_harness::{Dev, wait_until};
-
-use super::ask::HttpClient;
+use quorate_harness::{Dev, http::HttpClient, wait_until};
 
 /// More keys than the node has threads for reads.
 const KEYS: usize = 80;

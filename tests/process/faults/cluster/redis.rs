@@ -12,10 +12,12 @@ use std::{
     time::Duration,
 };
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins},
+    wait_until,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, begins};
 
 const CLIENTS: u16 = 6;
 /// Longer than the node's own timeout for a command, so that the node's error arrives first.
@@ -189,44 +191,4 @@ fn a_command_that_computes_for_minutes_stops_nobody_else() {
     assert_eq!(other.ask("MULTI"), "+OK");
     assert_eq!(other.ask("MGET k"), "+QUEUED");
     assert_eq!(other.ask("EXEC"), json!([["1"]]), "MGET answers an array");
-}
-
-#[test]
-fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
-    let dev = Dev::start();
-    dev.ok(&words("bucket create redis-1 --sorted"));
-    dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
-    let mut redis = Redis::open(&dev, 1);
-    let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
-    let mut expect = |lines: &[(&str, &str)]| {
-        for (command, answer) in lines {
-            let line = redis.ask(command);
-            let is_number = line
-                .as_i64()
-                .is_some_and(|number| *answer == format!(":{number}"));
-            assert!(is_number || begins(&line, answer), "{command}: {line}");
-        }
-    };
-    expect(&[
-        ("SELECT 2", "+OK"),
-        ("HINCRBY views post 3", ":3"),
-        ("HINCRBY views post 4", ":7"),
-        ("HSET views post 0", "-ERR"),
-        ("DEL views", ":1"),
-        ("HINCRBY views post 1", ":1"),
-        ("SELECT 1", "+OK"),
-        (&format!("SADD set {}", members.join(" ")), ":1500"),
-        ("SADD set m0001", ":0"),
-        ("SREM set m0000 none", ":1"),
-        ("SISMEMBER set m0000", ":0"),
-        ("SCARD set", ":1499"),
-        ("TYPE set", "+set"),
-        ("HSET hash b 2 a 1", ":2"),
-        ("LPUSH list a", "-ERR"),
-        ("EXPIRE set 10", "-ERR"),
-    ]);
-    assert_eq!(redis.ask("SMEMBERS set"), json!(members[1..]));
-    assert_eq!(redis.ask("HGETALL hash"), json!(["a", "1", "b", "2"]));
-    assert_eq!(redis.ask("DEL set hash none"), 2);
-    assert_eq!(redis.ask("EXISTS set hash"), 0);
 }

@@ -2,21 +2,25 @@
 
 use std::fs;
 
-use quorate_harness::workspace;
 use serde_json::{Map, Value, json};
 
+use crate::workspace;
+
+/// One case of the conformance suite.
 #[derive(Default)]
-pub(super) struct Case {
-    pub(super) title: String,
+pub struct Case {
+    /// The first line of the case.
+    pub title: String,
     /// The sentences of the documents that the case proves.
-    pub(super) quotes: Vec<String>,
+    pub quotes: Vec<String>,
     /// The library in which the case cannot be written.
-    pub(super) except: Option<String>,
+    pub except: Option<String>,
     /// Each step with its line number.
-    pub(super) steps: Vec<(usize, String)>,
+    pub steps: Vec<(usize, String)>,
 }
 
-pub(super) fn all() -> Vec<Case> {
+/// Returns all cases, in the order of the file.
+pub fn all() -> Vec<Case> {
     let text = fs::read_to_string(workspace().join("tests/conformance/cases.txt")).unwrap();
     let mut cases = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -42,15 +46,18 @@ pub(super) fn all() -> Vec<Case> {
 
 /// One side of a step: the arguments of a call, or the answer that it must have.
 #[derive(Clone, Default)]
-pub(super) struct Terms {
-    pub(super) words: Vec<Value>,
-    pub(super) options: Map<String, Value>,
+pub struct Terms {
+    /// The words without a name.
+    pub words: Vec<Value>,
+    /// The words of the form `name=value`.
+    pub options: Map<String, Value>,
     /// The parts behind each `|`.
-    pub(super) entries: Vec<Self>,
+    pub entries: Vec<Self>,
 }
 
 impl Terms {
-    pub(super) fn parse(text: &str) -> Self {
+    /// Parses one side of a step.
+    pub fn parse(text: &str) -> Self {
         let value =
             |word: &str| serde_json::from_str::<Value>(word).unwrap_or_else(|_| json!(word));
         let mut terms = Self::default();
@@ -73,13 +80,14 @@ impl Terms {
         terms
     }
 
-    pub(super) fn to_json(&self) -> Value {
+    /// Returns the form that the drivers for Python and JavaScript read.
+    pub fn to_json(&self) -> Value {
         let entries: Vec<Value> = self.entries.iter().map(Self::to_json).collect();
         json!({ "words": self.words, "options": self.options, "entries": entries })
     }
 
     /// Returns true if these terms describe `answer`.
-    pub(super) fn describe(&self, answer: &Value) -> bool {
+    pub fn describe(&self, answer: &Value) -> bool {
         let outcome = answer["error"].as_str().unwrap_or("ok");
         let entries = answer["entries"].as_array().map_or(&[][..], Vec::as_slice);
         outcome == self.words.first().and_then(Value::as_str).unwrap_or("ok")

@@ -6,13 +6,10 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, WAIT_MAX, wait_until};
+use quorate_harness::{Dev, WAIT_MAX, http::HttpClient, wait_until};
 
-use super::{
-    ask::HttpClient,
-    capacity::{
-        CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, until_waiting, with_few_files,
-    },
+use super::capacity::{
+    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, until_waiting, with_few_files,
 };
 
 fn attacker(dev: &Dev) -> HttpClient {

@@ -1,0 +1,13 @@
+//! The command line while nodes, disks and its own processes fail, and with large inputs.
+
+mod activity;
+mod advice;
+mod backup;
+mod data;
+mod disks;
+mod feed;
+mod hardship;
+mod loads;
+mod lock;
+mod process;
+mod stolen;

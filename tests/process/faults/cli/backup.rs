@@ -1,0 +1,451 @@
+//! Backups and restores that are large, corrupt or interrupted, or that run while nodes are down.
+
+use std::{fs, path::Path, process::Stdio};
+
+use quorate_harness::{
+    Dev, ended,
+    output::{export, printed},
+    wait_until, words,
+};
+use serde_json::json;
+
+/// Damages the middle of a file. Thirty bytes are more than the framing between two blocks, so the
+/// damage always hits data.
+fn damage(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle..middle + 30]
+        .iter_mut()
+        .for_each(|byte| *byte ^= 4);
+    fs::write(file, bytes).unwrap();
+}
+
+#[test]
+fn a_backup_holds_everything_and_comes_back() {
+    let dev = Dev::start();
+    let line = |n: u32| format!("k{n}\tvalue {n}\n");
+    let lines: String = (0..3_000).map(line).collect();
+    let imported = dev.feed(&["import", "default", "-"], lines.as_bytes());
+    assert!(imported.status.success());
+    dev.ok(&["put", "default", "k1", "sibling"]);
+    dev.ok(&["put", "default", "6279", "ff00", "--hex", "--ttl", "1h"]);
+    dev.ok(&[
+        "bucket", "create", "counters", "--mode", "strong", "--ttl", "1h",
+    ]);
+    dev.ok(&["increment", "counters", "visits", "7"]);
+    dev.ok(&["bucket", "create", "last", "--mode", "lww"]);
+    dev.ok(&["put", "last", "k", "v"]);
+
+    let backup = dev.ok(&["backup", "monday"]).json;
+    assert_eq!(
+        (&backup["keys"], &backup["siblings"]),
+        (&json!(3_003), &json!(3_004))
+    );
+    dev.refused(2, "invalid_argument", &["backup", "monday"]);
+    let verified = dev.ok(&["backup", "verify", "monday"]).json;
+    for field in ["keys", "siblings", "bytes", "damaged"] {
+        assert_eq!(verified[field], backup[field], "{field}");
+    }
+
+    // The next backup is incremental: it contains only the changes.
+    dev.ok(&["delete", "default", "k2", "--w", "3"]);
+    dev.ok(&["put", "default", "k3", "changed"]);
+    let tuesday = dev.ok(&["backup", "tuesday", "--since", "monday"]).json;
+    assert_eq!(tuesday["keys"], 3_002);
+    let shown = dev.ok(&["backup", "show", "tuesday"]).json;
+    assert_eq!(shown["buckets"][1]["files"][0]["records"], 2);
+    assert_eq!(shown["buckets"][0]["files"], json!([]));
+    let read = shown["buckets"][1]["read"].as_u64().unwrap();
+    assert!(read < 100, "only the changed keys, not {read}");
+    let verified = dev.ok(&["backup", "verify", "tuesday"]).json;
+    for field in ["keys", "siblings", "bytes"] {
+        assert_eq!(verified[field], tuesday[field], "{field}");
+    }
+
+    // A restore under another name reproduces the bucket byte for byte.
+    let copy = ["restore", "tuesday", "--bucket", "default", "--as", "copy"];
+    dev.ok(&copy);
+    let expected = export(&dev, "default");
+    assert_eq!(expected.len(), 3_000);
+    let lossy = dev.output(&["export", "counters", "--format", "tsv"]);
+    assert!(String::from_utf8_lossy(&lossy.stderr).contains("keys that expire: 1"));
+    assert!(export(&dev, "copy") == expected);
+
+    // A restore changes a non-empty bucket only with `--merge` or `--replace`.
+    dev.ok(&["put", "default", "k4", "newer"]);
+    dev.ok(&["delete", "default", "k5"]);
+    dev.ok(&["delete", "counters", "visits"]);
+    let before = export(&dev, "default");
+    dev.refused(6, "conflict", &["restore", "tuesday"]);
+    let dry = dev
+        .ok(&["restore", "tuesday", "--replace", "--dry-run"])
+        .json;
+    let row = |json: &serde_json::Value, at: usize| {
+        let row = &json["buckets"][at];
+        ["added", "replaced", "same", "kept"].map(|field| row[field].as_u64().unwrap())
+    };
+    assert_eq!(row(&dry, 1), [1, 1, 2_998, 0]);
+    assert!(export(&dev, "default") == before);
+    let merged = dev.ok(&["restore", "tuesday", "--merge"]).json;
+    assert_eq!(row(&merged, 0), [1, 0, 0, 0], "a deleted counter is back");
+    assert_eq!(row(&merged, 1), [1, 0, 2_998, 1], "the newer value stays");
+    assert_eq!(
+        dev.ok(&["get", "default", "k4"]).values(),
+        ["newer", "value 4"]
+    );
+    dev.ok(&["restore", "tuesday", "--replace"]);
+    assert!(export(&dev, "default") == expected);
+    assert_eq!(dev.ok(&["get", "counters", "visits"]).values(), ["7"]);
+
+    // A restore creates a strong bucket that does not exist yet.
+    let counters = ["restore", "monday", "--bucket", "counters", "--as", "again"];
+    dev.ok(&counters);
+    assert_eq!(dev.ok(&["get", "again", "visits"]).values(), ["7"]);
+
+    // Siblings cannot be restored into a last-write-wins bucket.
+    let other = [
+        "restore", "monday", "--bucket", "default", "--as", "last", "--merge",
+    ];
+    dev.refused(2, "invalid_argument", &other);
+}
+
+#[test]
+fn a_restore_does_not_replace_what_is_written_while_it_runs() {
+    let dev = Dev::start();
+    let modes = ["lww", "siblings", "strong"];
+    // The restore begins with this bucket, where w=3 makes it wait for the third node.
+    dev.ok(&["bucket", "create", "all", "--w", "3"]);
+    dev.ok(&["put", "all", "k", "v"]);
+    let put = |key: &str, value: &str| modes.map(|mode| dev.ok(&["put", mode, key, value]));
+    for mode in modes {
+        dev.ok(&["bucket", "create", mode, "--mode", mode]);
+    }
+    put("before", "old");
+    put("during", "old");
+    dev.ok(&["backup", "b"]);
+    put("before", "mistake");
+    dev.ok(&["bucket", "drop", "all", "--yes"]);
+    dev.node("stop", 3);
+    let mut restore = dev.command(&["restore", "b", "--replace"]);
+    let restore = restore.stdout(Stdio::piped()).spawn().unwrap();
+    dev.insist(&["bucket", "show", "all"]);
+    put("during", "new");
+    dev.node("start", 3);
+    let restored = ended(&restore.wait_with_output().unwrap()).json;
+    for (mode, at) in modes.into_iter().zip(2..) {
+        assert_eq!(restored["buckets"][at]["kept"], 1, "{restored}");
+        assert_eq!(dev.ok(&["get", mode, "before"]).values(), ["old"]);
+        assert!(dev.ok(&["get", mode, "during"]).values().contains(&"new"));
+    }
+}
+
+#[test]
+fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
+    let dev = Dev::start();
+    for bucket in ["old", "live"] {
+        dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
+        dev.ok(&["put", bucket, "deleted", "old"]);
+    }
+    dev.ok(&["put", "old", "k", "old"]);
+    dev.ok(&["backup", "b", "--bucket", "old"]);
+    dev.ok(&["delete", "live", "deleted", "--w", "3"]);
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    dev.ok(&["put", "live", "k", "new", "--w", "1"]);
+    dev.node("kill", 1);
+    dev.node("start", 2);
+    dev.node("start", 3);
+    let restored = dev.ok(&["restore", "b", "--as", "live", "--merge"]).json;
+    assert_eq!(restored["buckets"][0]["added"], 2);
+    dev.node("start", 1);
+    for (key, value) in [("k", "new"), ("deleted", "old")] {
+        assert_eq!(dev.ok(&["get", "live", key, "--r", "3"]).values(), [value]);
+    }
+}
+
+#[test]
+fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "all", "--r", "3"]);
+    dev.ok(&["put", "all", "k", "v", "--w", "3"]);
+    let path = |name: &str| dev.dir.path().join(name);
+    fs::write(path("file"), "").unwrap();
+    assert_ne!(dev.run(&["backup", "file/b"]).exit, 0);
+
+    // The backups wait for the stopped third node, while the test breaks their target directories.
+    dev.node("stop", 3);
+    let running = ["gone", "blocked"].map(|name| {
+        let backup = dev
+            .command(&["backup", name])
+            .stdout(Stdio::piped())
+            .spawn();
+        wait_until("the backup has begun", || {
+            path(name).join("unfinished.json").exists()
+        });
+        (name, backup)
+    });
+    fs::remove_dir_all(path("gone")).unwrap();
+    fs::create_dir(path("blocked/all.1.jsonl.gz")).unwrap();
+    dev.node("start", 3);
+    for (name, backup) in running {
+        let failed = ended(&backup.unwrap().wait_with_output().unwrap());
+        assert_ne!(failed.exit, 0);
+        assert!(
+            failed.json["error"]["message"]
+                .as_str()
+                .unwrap()
+                .contains(name)
+        );
+        assert_ne!(dev.run(&["backup", "verify", name]).exit, 0);
+    }
+    fs::remove_dir(path("blocked/all.1.jsonl.gz")).unwrap();
+    assert_eq!(dev.ok(&["backup", "blocked"]).json["keys"], 1);
+    dev.ok(&["backup", "verify", "blocked"]);
+}
+
+#[test]
+fn damage_is_named_and_the_rest_is_restored() {
+    let dev = Dev::start();
+    // Lines that compress badly, so that there are several blocks.
+    let line = |n: u32| {
+        format!(
+            "k{n}\t{}\n",
+            blake3::hash(&n.to_le_bytes()).to_hex().repeat(20)
+        )
+    };
+    let lines: String = (0..1_000).map(line).collect();
+    assert!(
+        dev.feed(&["import", "default", "-"], lines.as_bytes())
+            .status
+            .success()
+    );
+    dev.ok(&["backup", "b"]);
+    let expected = export(&dev, "default");
+    let file = |name: &str| dev.dir.path().join("b").join(name);
+    let copy = ["restore", "b", "--bucket", "default", "--as"];
+
+    damage(&file("default.1.jsonl.gz"));
+    let verified = dev.run(&["backup", "verify", "b"]);
+    let damaged = verified.json["damaged"].as_array().unwrap().len();
+    assert_eq!(verified.exit, 1);
+    assert!((1..500).contains(&damaged), "{damaged}");
+    assert_eq!(verified.json["keys"], 1_000 - damaged);
+    let restored = dev.run(&[&copy[..], &["most"]].concat());
+    assert_eq!(
+        (restored.exit, &restored.json["damaged"]),
+        (1, &verified.json["damaged"])
+    );
+    let most = export(&dev, "most");
+    assert_eq!(most.len(), 1_000 - damaged);
+    assert!(most.iter().all(|line| expected.binary_search(line).is_ok()));
+
+    // If the list of keys is damaged too, `verify` still reports how many keys are lost.
+    damage(&file("default.1.keys.gz"));
+    let verified = dev.run(&["backup", "verify", "b"]);
+    assert_eq!(verified.exit, 1);
+    let unnamed = verified.json["damaged_unnamed"].as_u64().unwrap();
+    assert_eq!(verified.json["keys"].as_u64().unwrap() + unnamed, 1_000);
+    dev.refused(1, "internal", &["backup", "next", "--since", "b"]);
+
+    fs::remove_file(file("default.1.jsonl.gz")).unwrap();
+    assert_eq!(
+        dev.run(&["backup", "verify", "b"]).json["damaged_unnamed"],
+        1_000
+    );
+    let manifest = fs::read_to_string(file("backup.json")).unwrap();
+    fs::write(
+        file("backup.json"),
+        manifest.replace(r#""n": 3"#, r#""n": 2"#),
+    )
+    .unwrap();
+    dev.refused(1, "internal", &["restore", "b", "--merge"]);
+    fs::write(file("backup.json"), r#"{"format":99}"#).unwrap();
+    let newer = dev.refused(2, "invalid_argument", &["restore", "b"]);
+    assert!(
+        newer.json["error"]["message"]
+            .as_str()
+            .unwrap()
+            .contains("newer release")
+    );
+    dev.refused(3, "not_found", &["restore", "nowhere"]);
+}
+
+#[test]
+fn an_interrupted_backup_is_continued() {
+    let dev = Dev::start();
+    let value = dev.dir.path().join("value");
+    for n in 0..40_u32 {
+        let mut bytes = vec![0; 1 << 20];
+        blake3::Hasher::new()
+            .update(&n.to_le_bytes())
+            .finalize_xof()
+            .fill(&mut bytes);
+        fs::write(&value, bytes).unwrap();
+        dev.ok(&[
+            "put",
+            "default",
+            &format!("k{n}"),
+            "--file",
+            value.to_str().unwrap(),
+        ]);
+    }
+    // A second backup to the same directory is refused, because it would write the same files.
+    let mut first = dev.command(&["backup", "b"]);
+    let mut first = first.stdout(Stdio::null()).spawn().unwrap();
+    let written = dev.dir.path().join("b/default.1.keys.gz");
+    wait_until("the backup has begun", || written.exists());
+    dev.refused(2, "invalid_argument", &["backup", "b"]);
+    first.kill().unwrap();
+    first.wait().unwrap();
+    if !dev.dir.path().join("b/backup.json").exists() {
+        dev.refused(2, "invalid_argument", &["restore", "b"]);
+        dev.ok(&["bucket", "create", "other"]);
+        dev.refused(2, "invalid_argument", &["backup", "b", "--bucket", "other"]);
+        assert_eq!(dev.ok(&["backup", "b"]).json["keys"], 40);
+    }
+    assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
+
+    // The backup can be restored into a smaller cluster with fewer partitions.
+    let small = Dev::of(1);
+    small.change_ring(&["resize", "128"]);
+    let ring = small.ok(&["ring", "show"]).json;
+    assert_eq!(ring["partitions"].as_array().unwrap().len(), 128);
+    let backup = dev.dir.path().join("b");
+    assert_eq!(
+        small.ok(&["restore", backup.to_str().unwrap()]).json["keys"],
+        40
+    );
+    assert!(export(&small, "default") == export(&dev, "default"));
+    let since = ["backup", "next", "--since", backup.to_str().unwrap()];
+    small.refused(2, "invalid_argument", &since);
+    let copy = ["restore", backup.to_str().unwrap(), "--as", "copy"];
+    small.ok(&copy);
+    assert_eq!(small.ok(&["bucket", "show", "copy"]).json["n"], 3);
+
+    // The files of a backup can be imported as well.
+    small.ok(&["bucket", "create", "import"]);
+    let file = backup.join("default.1.jsonl.gz");
+    assert_eq!(
+        small.ok(&["import", "import", file.to_str().unwrap()]).json["failed"],
+        0
+    );
+}
+
+#[test]
+fn siblings_of_more_than_8_mib_are_restored_whole_or_not_at_all() {
+    let dev = Dev::start();
+    // Each request moves all siblings, which takes a busy machine longer than the default timeout.
+    let patient = "--timeout=60s";
+    dev.ok(&["bucket", "create", "wide", "--siblings-max=113"]);
+    for byte in b'a'..=b'i' {
+        let put = ["put", "wide", "k", "--file", "-", patient];
+        let output = dev.feed(&put, &vec![byte; 1 << 20]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    // The key now exceeds the default limits of a bucket. Concurrent writes can cause the same
+    // state.
+    dev.ok(&["bucket", "set", "wide", "--siblings-max=100"]);
+    dev.ok(&["backup", "b", "--bucket", "wide"]);
+    let restore = ["restore", "b", "--as", "copy", "--replace"];
+    let refused = |command: &[&str]| {
+        let answer = dev.run(command);
+        assert_eq!(answer.exit, 1);
+        let message = answer.json["buckets"][0]["failed"][0]["message"].to_string();
+        assert!(message.contains("set copy --siblings-max 113"), "{message}");
+    };
+    refused(&[&restore[..], &["--dry-run"]].concat());
+    dev.ok(&["bucket", "create", "copy"]);
+    dev.ok(&["put", "copy", "k", "precious"]);
+    refused(&restore);
+    assert_eq!(dev.ok(&["get", "copy", "k"]).values(), ["precious"]);
+    dev.ok(&["bucket", "set", "copy", "--siblings-max=113"]);
+    dev.ok(&restore);
+    let [copy, wide] =
+        ["copy", "wide"].map(|name| dev.ok(&["get", name, "k", patient]).values().concat());
+    assert!(copy == wide && copy.len() == 9 << 20);
+}
+
+#[test]
+fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
+    let dev = Dev::start();
+    // JSON writes each of these zeros as six bytes.
+    let zeros = json!({ "value": "\0".repeat(768 << 10) });
+    let lines = [
+        r#"{"key_base64":"/w==","siblings":[{"value":"v"}]}"#.to_owned(),
+        format!(r#"{{"key":"a","siblings":[{zeros},{zeros}]}}"#),
+    ];
+    assert!(8 << 20 < lines[1].len());
+    fs::write(dev.path("lines"), lines.join("\n")).unwrap();
+    dev.ok(&["import", "default", dev.path("lines").to_str().unwrap()]);
+    assert!(export(&dev, "default").iter().rev().eq(&lines));
+}
+
+#[test]
+fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
+    let take = |dev: &Dev, lock: &str| {
+        let taken = dev.ok(&["put", "locks", lock, "holder", "--if-absent"]);
+        let version = taken.json["version"].as_u64().unwrap();
+        dev.ok(&[
+            "delete",
+            "locks",
+            lock,
+            "--if-version",
+            &version.to_string(),
+        ]);
+        version
+    };
+    let create = ["bucket", "create", "locks", "--mode", "strong"];
+    let old = Dev::start();
+    old.ok(&create);
+    old.ok(&["put", "locks", "held", "anna"]);
+    old.ok(&["backup", "monday"]);
+    let backup = old.dir.path().join("monday");
+    let restore = ["restore", backup.to_str().unwrap(), "--merge"];
+    let mut highest = (0..3).map(|_| take(&old, "free")).max().unwrap();
+    old.ok(&["dev", "stop"]);
+
+    // The same backup is restored twice: into a new bucket, and into one that is in use already.
+    for is_in_use in [false, true] {
+        let new = Dev::start();
+        if is_in_use {
+            new.ok(&create);
+            take(&new, "free");
+        }
+        new.ok(&restore);
+        let held = new.ok(&["get", "locks", "held"]);
+        assert!(held.json["version"].as_u64().unwrap() > highest);
+        new.ok(&["delete", "locks", "held", "--if-match", held.context()]);
+        let token = take(&new, "free");
+        assert!(
+            token > highest && token < 1 << 53,
+            "{token} after {highest}"
+        );
+        highest = token;
+    }
+}
+
+/// Merges can make a document larger than any write.
+#[test]
+fn a_document_larger_than_any_write_is_imported_and_restored() {
+    let dev = &Dev::start();
+    let text = "x".repeat(3 << 20);
+    let line = |value: serde_json::Value| {
+        json!({"key": "big", "siblings": [{"value": value.to_string()}]}).to_string()
+    };
+    let whole = line(json!({"a": text, "b": {"c": null, "d": text}}));
+    let import = |line: &str| dev.feed(&words("import large -"), line.as_bytes());
+    dev.ok(&words("bucket create large --mode document"));
+    let refused = import(&whole);
+    let errors = ended(&refused).json["errors"].to_string();
+    assert!(errors.contains("--value-bytes-max 4194304"), "{errors}");
+    dev.ok(&words("bucket set large --value-bytes-max 4194304"));
+    // An interrupted run has left the first part.
+    for line in [&line(json!({"a": text})), &whole] {
+        assert_eq!(ended(&import(line)).exit, 0);
+    }
+    dev.ok(&words("backup outgrown --bucket large"));
+    dev.ok(&words("restore outgrown --as restored"));
+    let restored: serde_json::Value =
+        serde_json::from_str(&printed(dev, "get restored big --value")).unwrap();
+    assert!(line(restored) == whole);
+}

@@ -1,0 +1,183 @@
+//! Clients of the library and Redis clients, while nodes are killed, paused, moved and restored.
+
+mod counters;
+mod directories;
+mod late;
+mod library;
+mod many_keys;
+mod mirror;
+mod moving;
+mod operator;
+mod redis;
+mod redis_bounds;
+mod redis_failover;
+mod redis_relay;
+mod redis_writes;
+mod restart;
+mod salvage;
+mod sites;
+mod strong;
+
+use std::{
+    io::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_client::{ErrorCode, Got};
+use quorate_harness::{
+    Dev, wait_until_async,
+    writers::{hold, under_fire},
+};
+
+#[test]
+fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once() {
+    under_fire(|dev| {
+        for _ in 0..2 {
+            (1..=3).for_each(|number| dev.node("kill", number));
+            (1..=3).for_each(|number| dev.node("start", number));
+        }
+    });
+}
+
+#[test]
+fn acknowledged_writes_survive_a_node_that_stands_still_and_comes_back() {
+    under_fire(|dev| {
+        dev.node("pause", 2);
+        std::thread::sleep(Duration::from_secs(2));
+        dev.node("resume", 2);
+        dev.node("stop", 3);
+        hold();
+        dev.node("start", 3);
+    });
+}
+
+/// Returns sample data that resembles a package index: one line of JSON for each package.
+fn package_index(count: usize) -> String {
+    let line = |n: usize| {
+        let depends: Vec<_> = (0..n % 7)
+            .map(|d| format!("lib{}", (n * 31 + d) % count))
+            .collect();
+        serde_json::json!({
+            "Package": format!("package-{n}"), "Version": format!("{}.{}-{}", n % 9, n % 41, n % 5),
+            "Depends": depends.join(", "), "Installed-Size": n * 37 % 90_000,
+            "Description": format!("{} «ünïcode» {}", "words ".repeat(n % 50), n),
+        })
+        .to_string()
+    };
+    (0..count).map(|n| line(n) + "\n").collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every_node() {
+    let dev = Dev::start();
+    let index = package_index(3_000);
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(index.as_bytes()).unwrap();
+    dev.ok(&["bucket", "create", "packages"]);
+    let import = dev
+        .command(&["import", "packages", file.path().to_str().unwrap()])
+        .args(["--format", "jsonl", "--key", "Package"])
+        .stdout(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    let watcher = dev.pinned(3).await;
+    wait_until_async("the import has begun", async || {
+        let got = watcher.get("packages", "package-200").send().await.unwrap();
+        !got.siblings.is_empty()
+    })
+    .await;
+    dev.node("kill", 2);
+    let output = import.wait_with_output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(0), "{text}");
+    let counts: serde_json::Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(
+        (&counts["imported"], &counts["failed"]),
+        (&3_000.into(), &0.into())
+    );
+
+    dev.node("start", 2);
+    // A read from all replicas repairs what the killed node has missed.
+    let all = dev.client().await;
+    let mut repaired = Vec::new();
+    for line in index.lines() {
+        let package: serde_json::Value = serde_json::from_str(line).unwrap();
+        let key = package["Package"].as_str().unwrap().to_owned();
+        let got = all.get("packages", &key).r(3).send().await.unwrap();
+        assert_eq!(
+            got.value().unwrap().map(|v| &v[..]),
+            Some(line.as_bytes()),
+            "{key}"
+        );
+        repaired.push((key, line));
+    }
+    for number in 1..=3 {
+        let client = dev.pinned(number).await;
+        for (key, line) in &repaired {
+            let got = client.get("packages", key).r(1).send().await.unwrap();
+            assert_eq!(
+                got.value().unwrap().map(|v| &v[..]),
+                Some(line.as_bytes()),
+                "{key} on n{number}"
+            );
+        }
+    }
+}
+
+/// Returns the greatest number among the values, or zero if there is none.
+fn number(got: &Got) -> u64 {
+    let values = got.siblings.iter().map(|sibling| &sibling.value);
+    let numbers = values.filter_map(|value| std::str::from_utf8(value).ok()?.parse().ok());
+    numbers.max().unwrap_or(0)
+}
+
+/// With r = w = 1, nodes are killed and return without the latest writes. A session reads what it
+/// wrote, or gets an error, but never an older value.
+#[test]
+fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
+    let dev = Dev::start();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let stop = Arc::new(AtomicBool::new(false));
+    let client = runtime.block_on(dev.client());
+    let done = stop.clone();
+    let task = runtime.spawn(async move {
+        let session = client.session().bucket("default");
+        let mut written = 0;
+        let mut stale = 0;
+        let mut read = 0;
+        let mut next = 0;
+        while !done.load(Ordering::Relaxed) {
+            next += 1;
+            let put = session.put("k", next.to_string()).w(1);
+            if put.timeout(Duration::from_secs(1)).send().await.is_ok() {
+                written = next;
+            }
+            for _ in 0..3 {
+                let get = session.get("k").r(1);
+                match get.timeout(Duration::from_millis(300)).send().await {
+                    Ok(got) => {
+                        assert!(written <= number(&got), "{written} was written: {got:?}");
+                        written = written.max(number(&got));
+                        read += 1;
+                    }
+                    Err(error) if error.code() == ErrorCode::Stale => stale += 1,
+                    Err(_) => {}
+                }
+            }
+        }
+        (written, read, stale)
+    });
+    for number in [1, 2, 3, 1, 2, 3] {
+        dev.node("kill", number);
+        hold();
+        dev.node("start", number);
+    }
+    stop.store(true, Ordering::Relaxed);
+    let (written, read, stale) = runtime.block_on(task).expect("it does not panic");
+    eprintln!("{written} written, {read} read, {stale} stale");
+    assert!(read > 100, "{read}");
+}

@@ -1,0 +1,67 @@
+//! Redis clients on several nodes flood a subscriber, and compete for one key.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+};
+
+use quorate_harness::{
+    Dev,
+    redis::{Redis, publisher},
+};
+use serde_json::json;
+
+#[test]
+fn a_subscriber_that_never_reads_is_disconnected_and_others_miss_nothing() {
+    let dev = Dev::of(3);
+    let mut publisher = publisher(&dev);
+    let [mut stuck, mut reader, mut watcher] = [(); 3].map(|()| Redis::ready(&dev, 2));
+    stuck.ask("SUBSCRIBE flood");
+    reader.ask("SUBSCRIBE flood");
+    let payload = "x".repeat(512 << 10);
+    let mut count = 0;
+    while watcher.ask("PUBSUB NUMSUB flood") == json!(["flood", 2]) {
+        count += 1;
+        assert!(count < 200, "the backlog has no limit");
+        publisher.ask(&format!("PUBLISH flood {count}{payload}"));
+        assert!(reader.read() == json!(["message", "flood", format!("{count}{payload}")]));
+    }
+    assert_eq!(reader.ask("PING on"), json!(["pong", "on"]));
+    stuck.read_to_end();
+}
+
+#[test]
+fn writers_of_one_list_make_progress_on_all_nodes() {
+    /// The pushes that every node must reach. The others go on pushing until then.
+    const GOAL: usize = 100;
+    let dev = Dev::of(3);
+    let mut checker = publisher(&dev);
+    let pushed = [(); 3].map(|()| AtomicUsize::new(0));
+    let counts = || pushed.each_ref().map(|count| count.load(Ordering::Relaxed));
+    // Without turns, one node would push thousands of times before the last one has reached the goal.
+    let goes_on = || {
+        counts().iter().any(|count| *count < GOAL)
+            && counts().iter().all(|count| *count < 20 * GOAL)
+    };
+    let mut clients = Vec::new();
+    for (node, count) in (1..=3).zip(&pushed).cycle().take(12) {
+        clients.push((Redis::ready(&dev, node), count));
+    }
+    thread::scope(|scope| {
+        for (mut client, count) in clients {
+            scope.spawn(move || {
+                while goes_on() {
+                    let length = client.ask("RPUSH jobs job");
+                    assert!(length.is_u64(), "{length}");
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    assert!(
+        counts().iter().all(|count| *count >= GOAL),
+        "{:?}",
+        counts()
+    );
+    assert_eq!(checker.ask("LLEN jobs"), counts().iter().sum::<usize>());
+}

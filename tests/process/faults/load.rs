@@ -1,0 +1,79 @@
+//! The load generator with faults, ring changes under load, and the memory limit of a node.
+
+mod churn;
+mod memory;
+mod peers;
+
+use quorate_harness::Dev;
+
+#[test]
+fn nodes_with_several_threads_lose_nothing() {
+    let dev = Dev::start();
+    for number in 1..=3 {
+        dev.node("stop", number);
+        let file = dev.path(&format!("node{number}/node.toml"));
+        let text = std::fs::read_to_string(&file).unwrap();
+        let start = |threads: usize| std::fs::write(&file, format!("threads = {threads}\n{text}"));
+        start(0).unwrap();
+        let refused = dev.refused(
+            2,
+            "invalid_argument",
+            &["serve", "--config", file.to_str().unwrap()],
+        );
+        assert!(refused.json.to_string().contains("threads is 1 to 256"));
+        start(4).unwrap();
+        dev.node("start", number);
+    }
+    let log = std::fs::read_to_string(dev.path("node1/node.log")).unwrap();
+    assert!(log.contains("threads=4"), "{log}");
+    let load = "run --workload a --clients 32 --records 50 --duration 3s --verify --fault";
+    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
+    assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+    for wrong in ["lost", "stale", "duplicated", "resurrected"] {
+        assert_eq!(figures[wrong], 0, "{wrong}: {text}");
+    }
+}
+
+#[test]
+fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
+    let dev = Dev::start();
+    let load =
+        "run --workload d --clients 16 --records 50 --rate 200 --duration 4s --verify --fault";
+    let (figures, text) = dev.figures(load, &["kill n2 @1s, start n2 @2s"]);
+    for wrong in ["lost", "duplicated", "resurrected"] {
+        assert_eq!(figures[wrong], 0, "{wrong}: {text}");
+    }
+    assert_eq!(figures["loop"], "open");
+    let started = figures["ops"].as_u64().unwrap() + figures["not_started"].as_u64().unwrap();
+    // The bound has some slack: on a busy machine the run may end late, and the fixed rate schedules more
+    // operations.
+    assert!(started <= 900, "never more than what was due: {started}");
+    assert!(
+        figures["latency_us"]["put"]["count"].as_u64() > Some(0),
+        "inserts"
+    );
+    let events = figures["events"].as_array().unwrap();
+    let names: Vec<_> = events
+        .iter()
+        .map(|event| event["name"].as_str().unwrap())
+        .collect();
+    assert_eq!(names, ["kill n2", "start n2"]);
+    assert!(
+        events.iter().all(|event| event["error"].is_null()),
+        "{events:?}"
+    );
+}
+
+#[test]
+fn range_reads_and_increments_are_measured_and_verified() {
+    let dev = Dev::start();
+    for workload in ["e", "counter", "patch"] {
+        let load = "run --clients 8 --records 50 --warm-up 1s --duration 1s --verify --workload";
+        let (figures, _) = dev.figures(load, &[workload]);
+        assert!(figures["ops"].as_u64() > Some(0), "{figures}");
+        assert_eq!(
+            (&figures["lost"], &figures["verified"]),
+            (&0.into(), &true.into())
+        );
+    }
+}

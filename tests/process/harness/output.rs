@@ -1,0 +1,33 @@
+//! Commands that print several lines.
+
+use serde_json::Value;
+
+use crate::{Dev, words};
+
+/// Returns the sorted lines of an export.
+pub fn export(dev: &Dev, bucket: &str) -> Vec<String> {
+    let exported = dev.output(&["export", bucket]);
+    assert!(exported.status.success());
+    let text = String::from_utf8(exported.stdout).unwrap();
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    lines.sort_unstable();
+    lines
+}
+
+/// Runs a command that prints lines of JSON, and returns them.
+pub fn lines(dev: &Dev, line: &str) -> Vec<Value> {
+    let output = dev.output(&words(line));
+    assert!(output.status.success(), "{line}: {output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
+
+/// Runs a command that must succeed, and returns what it prints.
+#[track_caller]
+pub fn printed(dev: &Dev, line: &str) -> String {
+    let output = dev.plain(&words(line)).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
