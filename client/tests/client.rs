@@ -40,6 +40,8 @@ use tokio::time::Instant;
 
 /// A timeout that is long enough on any machine. No test waits until it expires.
 const LONG: Duration = Duration::from_mins(1);
+/// A timeout that a test lets expire. Even a loaded machine must be able to send the request before it does.
+const SHORT: Duration = Duration::from_secs(2);
 
 fn handler(react: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static) -> Handler {
     Arc::new(react)
@@ -181,9 +183,7 @@ async fn a_node_that_falls_silent_is_left_for_another() {
 async fn a_write_without_an_answer_is_unknown() {
     let cluster = Cluster::start(3, handler(|_, _| Reaction::Silence));
     let client = cluster.client(LONG).await;
-    let put = client
-        .put("b", "k", "v")
-        .timeout(Duration::from_millis(100));
+    let put = client.put("b", "k", "v").timeout(SHORT);
     let error = put.send().await.unwrap_err();
     assert!(error.code() == ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
@@ -402,10 +402,14 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
             began.elapsed()
         })
     };
-    // QUIC keeps a closed connection for at least 75 ms. Take the fastest of many attempts, so that
-    // other load on the machine does not matter.
-    let fastest = (0..20).map(|_| once()).min().unwrap();
-    assert!(fastest < Duration::from_millis(50), "{fastest:?}");
+    // QUIC keeps a closed connection for at least 75 ms. So one faster attempt proves that the client does
+    // not wait, however many attempts a loaded machine needs.
+    let began = Instant::now();
+    let mut fastest = (0..20).map(|_| once()).min().unwrap();
+    while fastest >= Duration::from_millis(50) {
+        assert!(began.elapsed() < LONG, "{fastest:?}");
+        fastest = fastest.min(once());
+    }
     // Check that the node received every close. Otherwise it would notice only at its idle timeout,
     // after half a minute.
     let node = &cluster.nodes[0];

@@ -19,80 +19,80 @@ mod swap;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 
-use quorate_harness::{Dev, ended, words};
+use quorate_harness::{Dev, ended, wait_until, words};
 
 #[test]
 fn a_value_is_written_read_replaced_and_deleted() {
-    let dev = Dev::start();
-    let put = dev.ok(&["put", "default", "k", "one"]);
+    let dev = Dev::shared_with("basics");
+    let put = dev.ok(&["put", "basics", "k", "one"]);
     assert_eq!(
         (&put.json["bucket"], &put.json["key"]),
-        (&"default".into(), &"k".into())
+        (&"basics".into(), &"k".into())
     );
     assert!(2 <= put.json["durable_on"].as_array().unwrap().len());
     assert_eq!(put.json["hinted"], 0);
     assert_eq!(put.json["op_id"].as_str().unwrap().len(), 32);
     assert_eq!(put.json["siblings"].as_array().unwrap().len(), 1);
 
-    let get = dev.ok(&["get", "default", "k"]);
+    let get = dev.ok(&["get", "basics", "k"]);
     assert_eq!(get.values(), ["one"]);
     let sibling = &get.json["siblings"][0];
     assert_eq!(sibling["op_id"], put.json["op_id"]);
     assert!(sibling["written_at"].as_str().unwrap().ends_with('Z'));
     assert!(2 <= get.json["replicas"]["answered"].as_u64().unwrap());
     assert_eq!(
-        dev.output(&["get", "default", "k", "--value"]).stdout,
+        dev.output(&["get", "basics", "k", "--value"]).stdout,
         b"one"
     );
 
     // A put without a context adds a sibling. A put with the context of both siblings replaces them.
-    dev.ok(&["put", "default", "k", "two"]);
-    let both = dev.ok(&["get", "default", "k"]);
+    dev.ok(&["put", "basics", "k", "two"]);
+    let both = dev.ok(&["get", "basics", "k"]);
     assert_eq!(both.values(), ["one", "two"]);
-    dev.refused(6, "conflict", &["get", "default", "k", "--value"]);
-    dev.ok(&["put", "default", "k", "three", "--context", both.context()]);
-    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["three"]);
+    dev.refused(6, "conflict", &["get", "basics", "k", "--value"]);
+    dev.ok(&["put", "basics", "k", "three", "--context", both.context()]);
+    assert_eq!(dev.ok(&["get", "basics", "k"]).values(), ["three"]);
 
-    dev.ok(&["delete", "default", "k"]);
-    let gone = dev.run(&["get", "default", "k"]);
+    dev.ok(&["delete", "basics", "k"]);
+    let gone = dev.run(&["get", "basics", "k"]);
     assert_eq!((gone.exit, &gone.json["found"]), (3, &false.into()));
     assert!(!gone.context().is_empty() && gone.values().is_empty());
-    assert_eq!(dev.run(&["get", "default", "never"]).exit, 3);
+    assert_eq!(dev.run(&["get", "basics", "never"]).exit, 3);
 }
 
 #[test]
 fn bytes_of_every_kind_come_back_as_they_were() {
-    let dev = Dev::start();
-    dev.ok(&["put", "default", "00ff", "fe00", "--hex"]);
-    let get = dev.ok(&["get", "default", "AP8=", "--base64"]);
+    let dev = Dev::shared_with("bytes");
+    dev.ok(&["put", "bytes", "00ff", "fe00", "--hex"]);
+    let get = dev.ok(&["get", "bytes", "AP8=", "--base64"]);
     assert_eq!(get.json["key_base64"], "AP8=");
     assert_eq!(get.json["siblings"][0]["value_base64"], "/gA=");
     let file = dev.dir.path().join("value");
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     fs::write(&file, &bytes).unwrap();
-    dev.ok(&["put", "default", "file", "--file", file.to_str().unwrap()]);
+    dev.ok(&["put", "bytes", "file", "--file", file.to_str().unwrap()]);
     assert_eq!(
-        dev.output(&["get", "default", "file", "--value"]).stdout,
+        dev.output(&["get", "bytes", "file", "--value"]).stdout,
         bytes
     );
     assert_eq!(
-        ended(&dev.feed(&["put", "default", "pipe", "-"], &bytes)).exit,
+        ended(&dev.feed(&["put", "bytes", "pipe", "-"], &bytes)).exit,
         0
     );
     assert_eq!(
-        dev.output(&["get", "default", "pipe", "--value"]).stdout,
+        dev.output(&["get", "bytes", "pipe", "--value"]).stdout,
         bytes
     );
-    dev.ok(&["put", "default", "empty", ""]);
-    assert_eq!(dev.ok(&["get", "default", "empty"]).values(), [""]);
-    dev.ok(&["put", "default", "-5", "-0.5"]);
-    assert_eq!(dev.ok(&["get", "default", "-5"]).values(), ["-0.5"]);
-    let keys = dev.output(&["keys", "default", "--prefix", "p"]).stdout;
+    dev.ok(&["put", "bytes", "empty", ""]);
+    assert_eq!(dev.ok(&["get", "bytes", "empty"]).values(), [""]);
+    dev.ok(&["put", "bytes", "-5", "-0.5"]);
+    assert_eq!(dev.ok(&["get", "bytes", "-5"]).values(), ["-0.5"]);
+    let keys = dev.output(&["keys", "bytes", "--prefix", "p"]).stdout;
     assert_eq!(
         String::from_utf8(keys).unwrap().trim(),
         "{\"key\":\"pipe\"}"
     );
-    let keys = dev.output(&["keys", "default", "--limit", "2"]).stdout;
+    let keys = dev.output(&["keys", "bytes", "--limit", "2"]).stdout;
     assert_eq!(String::from_utf8(keys).unwrap().lines().count(), 2);
 }
 
@@ -107,16 +107,16 @@ fn typed(dev: &Dev, args: &[&str], bytes: &[&[u8]]) -> String {
 
 #[test]
 fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("binary");
     let keys: [&[u8]; 4] = [b"caf\xe9", b"two\nlines", b"-dash", b"it's"];
     for key in keys {
-        typed(&dev, &["put", "default", "--"], &[key, b"v\xff"]);
-        typed(&dev, &["explain", "default", "--"], &[key]);
+        typed(&dev, &["put", "binary", "--"], &[key, b"v\xff"]);
+        typed(&dev, &["explain", "binary", "--"], &[key]);
     }
-    typed(&dev, &["put", "default", "--hex"], &[b"6100", b"00"]);
-    let listed = typed(&dev, &["keys", "default", "--prefix"], &[b"caf\xe9"]);
+    typed(&dev, &["put", "binary", "--hex"], &[b"6100", b"00"]);
+    let listed = typed(&dev, &["keys", "binary", "--prefix"], &[b"caf\xe9"]);
     assert_eq!(listed, "$'caf\\xe9'\n");
-    let listed = typed(&dev, &["ls", "default"], &[]);
+    let listed = typed(&dev, &["ls", "binary"], &[]);
     let mut listed: Vec<&str> = listed.lines().collect();
     listed.sort_unstable();
     let shown = [
@@ -129,95 +129,98 @@ fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
     assert_eq!(listed, shown);
 
     // The shell accepts keys as the listing prints them, and in the quoting of a POSIX shell.
-    let lines = "get default $'caf\\xe9'\ndel default $'two\\nlines'\nrm default -- -dash\n\
-                 delete default \"it's\"\ndelete default --hex 6100\n";
+    let lines = "get binary $'caf\\xe9'\ndel binary $'two\\nlines'\nrm binary -- -dash\n\
+                 delete binary \"it's\"\ndelete binary --hex 6100\n";
     let mut lines = lines.as_bytes().to_vec();
-    lines.extend(b"delete default caf\xe9\n");
+    lines.extend(b"delete binary caf\xe9\n");
     let said = dev.feed(&["shell"], &lines);
     for line in String::from_utf8(said.stdout).unwrap().lines() {
         assert!(line.contains("\"exit\":0"), "{line}");
     }
-    assert_eq!(typed(&dev, &["keys", "default"], &[]), "");
+    assert_eq!(typed(&dev, &["keys", "binary"], &[]), "");
     let unknown = dev.command(&[]).arg(OsStr::from_bytes(b"\xff")).output();
     assert_eq!(ended(&unknown.unwrap()).code(), "invalid_argument");
 }
 
 #[test]
 fn the_last_context_is_the_one_of_the_last_answer() {
-    let dev = Dev::start();
-    let last = |value| ["put", "default", "k", value, "--context", "last"];
+    let dev = Dev::shared_with("recent");
+    let last = |value| ["put", "recent", "k", value, "--context", "last"];
     dev.refused(2, "bad_context", &last("too soon"));
-    dev.run(&["get", "default", "k"]);
+    dev.run(&["get", "recent", "k"]);
     dev.ok(&last("one"));
     dev.ok(&last("two"));
-    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["two"]);
+    assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["two"]);
     // The remembered context has not seen the new sibling, so `--context last` is refused until a get.
-    dev.ok(&["put", "default", "k", "three"]);
+    dev.ok(&["put", "recent", "k", "three"]);
     let unread = dev.refused(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
-    assert!(message.contains("get default k"), "{message}");
-    let siblings = typed(&dev, &["get", "default"], &[b"k"]);
+    assert!(message.contains("get recent k"), "{message}");
+    let siblings = typed(&dev, &["get", "recent"], &[b"k"]);
     assert!(
-        siblings.contains("put default k --context last '<merged value>'"),
+        siblings.contains("put recent k --context last '<merged value>'"),
         "{siblings}"
     );
     dev.ok(&last("four"));
-    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["four"]);
+    assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["four"]);
     dev.refused(
         2,
         "bad_context",
-        &["delete", "default", "l", "--context", "last"],
+        &["delete", "recent", "l", "--context", "last"],
     );
-    dev.ok(&["delete", "default", "k", "--context", "last"]);
-    assert_eq!(dev.run(&["get", "default", "k"]).exit, 3);
+    dev.ok(&["delete", "recent", "k", "--context", "last"]);
+    assert_eq!(dev.run(&["get", "recent", "k"]).exit, 3);
 }
 
 #[test]
 fn people_see_a_context_only_if_they_ask() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("shown");
     let shown = |line: &str| {
         let text = typed(&dev, &line.split(' ').collect::<Vec<_>>(), &[]);
         let context = text.lines().find_map(|line| line.strip_prefix("context "));
         context.map(str::to_owned)
     };
-    for line in ["put default k one", "get default k", "delete default k"] {
+    for line in ["put shown k one", "get shown k", "delete shown k"] {
         assert_eq!(shown(line), None, "{line}");
         assert!(shown(&format!("{line} --show-context")).is_some(), "{line}");
     }
-    let context = shown("put default l one --show-context").unwrap();
-    dev.ok(&["put", "default", "l", "two", "--context", &context]);
-    assert_eq!(dev.ok(&["get", "default", "l"]).values(), ["two"]);
+    let context = shown("put shown l one --show-context").unwrap();
+    dev.ok(&["put", "shown", "l", "two", "--context", &context]);
+    assert_eq!(dev.ok(&["get", "shown", "l"]).values(), ["two"]);
 }
 
 #[test]
 fn one_operation_id_is_applied_once_and_preconditions_hold() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("once");
     let id = "00112233445566778899aabbccddeeff";
-    let first = dev.ok(&["put", "default", "k", "v", "--op-id", id]);
-    let again = dev.ok(&["put", "default", "k", "v", "--op-id", id]);
+    let first = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
+    let again = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
     assert_eq!(
         first.json["siblings"][0]["dot"],
         again.json["siblings"][0]["dot"]
     );
-    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+    assert_eq!(dev.ok(&["get", "once", "k"]).values(), ["v"]);
     dev.refused(
         6,
         "op_id_reused",
-        &["put", "default", "k", "other", "--op-id", id],
+        &["put", "once", "k", "other", "--op-id", id],
     );
-    dev.refused(6, "conflict", &["put", "default", "k", "w", "--if-absent"]);
-    dev.ok(&["put", "default", "k", "w", "--if-match", again.context()]);
+    dev.refused(6, "conflict", &["put", "once", "k", "w", "--if-absent"]);
+    dev.ok(&["put", "once", "k", "w", "--if-match", again.context()]);
     dev.refused(
         6,
         "conflict",
-        &["put", "default", "k", "x", "--if-match", again.context()],
+        &["put", "once", "k", "x", "--if-match", again.context()],
     );
-    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["w"]);
-    dev.ok(&["put", "default", "new", "n", "--if-absent"]);
-    dev.ok(&["put", "default", "brief", "b", "--ttl", "1ms"]);
-    std::thread::sleep(std::time::Duration::from_millis(20)); // The ttl passes.
-    assert_eq!(dev.run(&["get", "default", "brief"]).exit, 3);
-    let next = dev.ok(&["put", "default", "brief", "c"]);
+    assert_eq!(dev.ok(&["get", "once", "k"]).values(), ["w"]);
+    dev.ok(&["put", "once", "new", "n", "--if-absent"]);
+    dev.ok(&["put", "once", "brief", "b", "--ttl", "1ms"]);
+    for node in 1..=3 {
+        wait_until("the value has expired", || {
+            dev.through(node, &["get", "once", "brief"]).exit == 3
+        });
+    }
+    let next = dev.ok(&["put", "once", "brief", "c"]);
     let shown = next.json["siblings"].as_array().map(Vec::len);
     assert_eq!(shown, Some(1), "what has expired is not shown to writers");
     // A delete without a context reads first, so a retry could delete a newer value. It takes no
@@ -225,13 +228,13 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
     dev.refused(
         2,
         "invalid_argument",
-        &["delete", "default", "k", "--op-id", id],
+        &["delete", "once", "k", "--op-id", id],
     );
 }
 
 #[test]
 fn buckets_are_made_changed_and_dropped() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let make = [
         "bucket",
         "create",
@@ -349,6 +352,7 @@ fn with_two_of_three_nodes_down_nothing_is_pretended() {
 #[test]
 fn the_cluster_shows_itself() {
     let dev = Dev::start();
+    dev.wait_until_settled();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let status = dev.ok(&["cluster", "status"]).json;
     for field in ["name", "id", "epoch", "ring_state", "hints", "corrupt"] {
@@ -416,14 +420,14 @@ fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
 
 #[test]
 fn a_file_is_imported_exported_and_typed_line_by_line() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("lines");
     let line = |n: usize| format!("{{\"id\":\"k{n}\",\"text\":\"«{n}»\"}}\n");
     let text: String = (0..300).map(line).collect();
     let file = dev.dir.path().join("lines.jsonl");
     fs::write(&file, &text).unwrap();
     let args = [
         "import",
-        "default",
+        "lines",
         file.to_str().unwrap(),
         "--format",
         "jsonl",
@@ -437,30 +441,30 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
             (&300.into(), &0.into())
         );
     }
-    let exported = dev.output(&["export", "default"]).stdout;
+    let exported = dev.output(&["export", "lines"]).stdout;
     let exported = std::str::from_utf8(&exported).unwrap();
     assert_eq!(exported.lines().count(), 300);
     let line = r#"{"key":"k7","siblings":[{"value":"{\"id\":\"k7\",\"text\":\"«7»\"}"}]}"#;
     assert!(exported.lines().any(|exported| exported == line));
     let tsv = dev.feed(
-        &["import", "default", "-", "--format", "tsv"],
+        &["import", "lines", "-", "--format", "tsv"],
         b"a\tb\tc\na\td\n",
     );
     let tsv = ended(&tsv);
     assert_eq!((tsv.exit, &tsv.json["replaced"]), (0, &1.into()));
     assert_eq!(
-        dev.ok(&["get", "default", "a"]).values(),
+        dev.ok(&["get", "lines", "a"]).values(),
         ["d"],
         "the later line counts"
     );
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
-    let refused = ended(&dev.feed(&["import", "default", "-", "--format", "tsv"], wide));
+    let refused = ended(&dev.feed(&["import", "lines", "-", "--format", "tsv"], wide));
     assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));
 
     let said = dev.feed(
         &["shell"],
-        b"put default s 'two words'\nget default s\nget default none\nwhat\n\
-          keys default --limit 2\n",
+        b"put lines s 'two words'\nget lines s\nget lines none\nwhat\n\
+          keys lines --limit 2\n",
     );
     let said: Vec<serde_json::Value> = std::str::from_utf8(&said.stdout)
         .unwrap()
@@ -478,15 +482,16 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
 
 #[test]
 fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
-    let dev = Dev::start();
-    dev.refused(4, "unknown_outcome", &words("get default k --wait 100ms"));
-    let mut wait = words("get default k --wait 2m");
+    let dev = Dev::shared_with("awaited");
+    dev.refused(4, "unknown_outcome", &words("get awaited k --wait 100ms"));
+    let mut wait = words("get awaited k --wait 2m");
     let mut seen = Vec::new();
     for change in [
-        "put default k one",
-        "delete default k",
-        "put default k two --ttl 3s",
-        "cluster status",
+        "put awaited k one",
+        "delete awaited k",
+        "put awaited k two",
+        // The ttl begins only after the value was seen, so a slow reader cannot miss the value.
+        "renew awaited k --ttl 1s",
     ] {
         let got = thread::scope(|scope| {
             let waiter = scope.spawn(|| dev.run(&wait));
@@ -494,7 +499,7 @@ fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
             waiter.join().unwrap()
         });
         seen.push(got.values().join(","));
-        wait = words(format!("get default k --wait 2m --unless {}", got.context()).leak());
+        wait = words(format!("get awaited k --wait 2m --unless {}", got.context()).leak());
     }
     assert_eq!(seen, ["one", "", "two", ""]);
 }

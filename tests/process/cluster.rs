@@ -29,28 +29,28 @@ fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("merged");
     let one = dev.pinned(1).await;
     let two = dev.pinned(2).await;
-    let before = one.put("default", "cart", "empty").send().await.unwrap();
+    let before = one.put("merged", "cart", "empty").send().await.unwrap();
     let milk = one
-        .put("default", "cart", "milk")
+        .put("merged", "cart", "milk")
         .context(before.context().unwrap());
     let eggs = two
-        .put("default", "cart", "eggs")
+        .put("merged", "cart", "eggs")
         .context(before.context().unwrap());
     let (milk, eggs) = tokio::join!(milk.send(), eggs.send());
     milk.unwrap();
     eggs.unwrap();
     let three = dev.pinned(3).await;
-    let got = three.get("default", "cart").send().await.unwrap();
+    let got = three.get("merged", "cart").send().await.unwrap();
     let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
     values.sort();
     assert_eq!(values, ["eggs", "milk"]);
     let seen = got.context.expect("what exists has a context");
-    let merged = three.put("default", "cart", "eggs, milk").context(&seen);
+    let merged = three.put("merged", "cart", "eggs, milk").context(&seen);
     merged.send().await.unwrap();
-    let got = one.get("default", "cart").send().await.unwrap();
+    let got = one.get("merged", "cart").send().await.unwrap();
     assert_eq!(
         got.value().unwrap().map(|v| &v[..]),
         Some(&b"eggs, milk"[..])

@@ -7,6 +7,7 @@ mod items;
 mod routing;
 mod saved;
 pub(crate) mod tls;
+#[cfg(feature = "otlp")]
 mod traces;
 mod unused;
 mod values;
@@ -30,16 +31,16 @@ fn values(answer: &HttpResponse) -> Vec<String> {
 
 #[test]
 fn data_goes_round_with_siblings_and_contexts() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("round");
     let web = HttpClient::of(&dev, 1);
     let other = HttpClient::of(&dev, 2);
-    let put = web.put("/kv/default/a%2Fb%20%ff", b"one\0\xff", &[]);
+    let put = web.put("/kv/round/a%2Fb%20%ff", b"one\0\xff", &[]);
     assert_eq!(put.status, 200, "{put:?}");
     let json = put.json();
-    assert_eq!(json["bucket"], "default");
+    assert_eq!(json["bucket"], "round");
     assert_eq!(json["key_base64"], "YS9iIP8=");
     assert!(2 <= json["durable_on"].as_array().unwrap().len());
-    let get = other.get("/kv/default/a/b%20%FF?r=2", &[]);
+    let get = other.get("/kv/round/a/b%20%FF?r=2", &[]);
     assert_eq!((get.status, &get.body[..]), (200, &b"one\0\xff"[..]));
     assert_eq!(get.header("x-quorate-op-id"), json["op_id"].as_str());
     assert_eq!(get.header("content-type"), Some("application/octet-stream"));
@@ -47,12 +48,12 @@ fn data_goes_round_with_siblings_and_contexts() {
     assert_eq!(get.header("etag"), Some(&*format!("\"{context}\"")));
 
     // Two concurrent writes.
-    assert_eq!(web.put("/kv/default/k", b"x", &[]).status, 200);
-    assert_eq!(other.put("/kv/default/k", b"y", &[]).status, 200);
-    let both = other.get("/kv/default/k", &[]);
+    assert_eq!(web.put("/kv/round/k", b"x", &[]).status, 200);
+    assert_eq!(other.put("/kv/round/k", b"y", &[]).status, 200);
+    let both = other.get("/kv/round/k", &[]);
     assert_eq!(both.status, 300);
     assert_eq!(values(&both), ["x", "y"]);
-    let parts = web.get("/kv/default/k", &[("Accept", "multipart/mixed")]);
+    let parts = web.get("/kv/round/k", &[("Accept", "multipart/mixed")]);
     assert_eq!(parts.status, 300);
     let kind = parts.header("content-type").unwrap();
     let boundary = kind.strip_prefix("multipart/mixed; boundary=").unwrap();
@@ -63,124 +64,124 @@ fn data_goes_round_with_siblings_and_contexts() {
     let mut bodies: Vec<_> = bodies.collect();
     bodies.sort_unstable();
     assert_eq!(bodies, ["x", "y"]);
-    let one = web.get("/kv/default/k", &[("X-Quorate-Expect", "one")]);
+    let one = web.get("/kv/round/k", &[("X-Quorate-Expect", "one")]);
     assert_eq!(one.status, 412);
 
     // A put with the context of both siblings replaces both. After that, this context no longer matches.
     let seen = both.header("x-quorate-context").unwrap();
-    let again = web.get("/kv/default/k?r=1", &[("X-Quorate-Context", seen)]);
+    let again = web.get("/kv/round/k?r=1", &[("X-Quorate-Context", seen)]);
     assert_eq!((again.status, values(&again)), (300, values(&both)));
-    let foreign = web.get("/kv/default/other", &[("X-Quorate-Context", seen)]);
+    let foreign = web.get("/kv/round/other", &[("X-Quorate-Context", seen)]);
     assert_eq!(
         (foreign.status, foreign.code()),
         (400, "bad_context".to_owned())
     );
-    let merged = web.put("/kv/default/k", b"xy", &[("X-Quorate-Context", seen)]);
+    let merged = web.put("/kv/round/k", b"xy", &[("X-Quorate-Context", seen)]);
     assert_eq!(merged.status, 200, "{merged:?}");
-    assert_eq!(other.get("/kv/default/k", &[]).body, b"xy");
+    assert_eq!(other.get("/kv/round/k", &[]).body, b"xy");
     let tag = format!("\"{seen}\"");
-    let late = web.put("/kv/default/k", b"z", &[("If-Match", &tag)]);
+    let late = web.put("/kv/round/k", b"z", &[("If-Match", &tag)]);
     assert_eq!((late.status, late.code()), (412, "conflict".to_owned()));
-    let again = web.put("/kv/default/k", b"z", &[("If-None-Match", "*")]);
+    let again = web.put("/kv/round/k", b"z", &[("If-None-Match", "*")]);
     assert_eq!(again.status, 412);
 
-    assert_eq!(web.delete("/kv/default/k", &[]).status, 200);
-    let gone = other.get("/kv/default/k", &[]);
+    assert_eq!(web.delete("/kv/round/k", &[]).status, 200);
+    let gone = other.get("/kv/round/k", &[]);
     assert_eq!((gone.status, &gone.json()["found"]), (404, &json!(false)));
     assert!(gone.header("x-quorate-context").is_some());
     // The key has not changed since it was deleted, so the entity tag of the 404 answer still matches.
     let tag = gone.header("etag").unwrap();
-    let new = web.put("/kv/default/k", b"new", &[("If-Match", tag)]);
+    let new = web.put("/kv/round/k", b"new", &[("If-Match", tag)]);
     assert_eq!(
         (new.status, new.header("x-quorate-siblings")),
         (200, Some("1"))
     );
     assert_eq!(
-        web.put("/kv/default/k", b"z", &[("If-Match", tag)]).status,
+        web.put("/kv/round/k", b"z", &[("If-Match", tag)]).status,
         412
     );
-    let first = web.put("/kv/default/first", b"1", &[("X-Quorate-Context", "")]);
+    let first = web.put("/kv/round/first", b"1", &[("X-Quorate-Context", "")]);
     assert_eq!(first.status, 200, "{first:?}");
     assert_eq!(first.json()["siblings"][0].get("expires_at"), None);
-    assert_eq!(web.put("/kv/default/lent?ttl=1h", b"1", &[]).status, 200);
-    let lent = web.get("/kv/default/lent", &[]);
+    assert_eq!(web.put("/kv/round/lent?ttl=1h", b"1", &[]).status, 200);
+    let lent = web.get("/kv/round/lent", &[]);
     assert!(lent.header("x-quorate-expires-at").unwrap().ends_with('Z'));
-    let keys = web.get("/kv/default?prefix=a", &[]);
+    let keys = web.get("/kv/round?prefix=a", &[]);
     assert_eq!(keys.json()["items"], json!([{ "key_base64": "YS9iIP8=" }]));
 }
 
 #[test]
 fn a_key_that_is_not_text_is_listed_read_and_deleted() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("escaped");
     let web = HttpClient::of(&dev, 1);
     for key in ["%ff%fe", "%ff+", "%c3%bf"] {
-        let put = web.put(&format!("/kv/default/{key}"), b"v", &[]);
+        let put = web.put(&format!("/kv/escaped/{key}"), b"v", &[]);
         assert_eq!(put.status, 200, "{put:?}");
     }
     let keys = |prefix: &str| {
-        let answer = web.get(&format!("/kv/default?prefix={prefix}"), &[]);
+        let answer = web.get(&format!("/kv/escaped?prefix={prefix}"), &[]);
         answer.json()["items"].clone()
     };
     assert_eq!(keys("%ff%fe"), json!([{ "key_base64": "//4=" }]));
     assert_eq!(keys("%ff%2B"), json!([{ "key_base64": "/ys=" }]));
     assert_eq!(keys("%ff").as_array().unwrap().len(), 2);
     assert_eq!(keys("%c3"), json!([{ "key": "\u{ff}" }]));
-    assert_eq!(web.get("/kv/default?prefix=%f", &[]).status, 400);
-    assert_eq!(web.get("/kv/default/%ff%fe", &[]).body, b"v");
-    assert_eq!(web.delete("/kv/default/%ff%fe", &[]).status, 200);
+    assert_eq!(web.get("/kv/escaped?prefix=%f", &[]).status, 400);
+    assert_eq!(web.get("/kv/escaped/%ff%fe", &[]).body, b"v");
+    assert_eq!(web.delete("/kv/escaped/%ff%fe", &[]).status, 200);
     assert_eq!(keys("%ff%fe"), json!([]));
 }
 
 #[test]
 fn clients_get_the_form_they_want_and_hear_of_siblings() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("forms");
     let web = HttpClient::of(&dev, 1);
-    let first = web.put("/kv/default/k", b"{}", &[]);
+    let first = web.put("/kv/forms/k", b"{}", &[]);
     assert_eq!(first.header("x-quorate-siblings"), Some("1"));
     let common = [("Accept", "application/json, text/plain, */*")];
-    assert_eq!(web.get("/kv/default/k", &common).body, b"{}");
-    let json = web.get("/kv/default/k", &[("Accept", "application/json")]);
+    assert_eq!(web.get("/kv/forms/k", &common).body, b"{}");
+    let json = web.get("/kv/forms/k", &[("Accept", "application/json")]);
     assert_eq!((json.status, values(&json)), (200, vec!["{}".to_owned()]));
 
     // The answer to a blind write tells the client that there are two siblings now.
-    let second = web.put("/kv/default/k", b"[]", &[]);
+    let second = web.put("/kv/forms/k", b"[]", &[]);
     assert_eq!(second.header("x-quorate-siblings"), Some("2"));
     assert_eq!(second.json()["siblings"].as_array().unwrap().len(), 2);
-    let both = web.get("/kv/default/k", &common);
+    let both = web.get("/kv/forms/k", &common);
     assert_eq!(
         (both.status, both.header("x-quorate-siblings")),
         (300, Some("2"))
     );
     // A proxy that compresses answers makes the entity tag weak.
     let weak = format!("W/{}", both.header("etag").unwrap());
-    let merged = web.put("/kv/default/k", b"1", &[("If-Match", &weak)]);
+    let merged = web.put("/kv/forms/k", b"1", &[("If-Match", &weak)]);
     assert_eq!(merged.status, 200, "{merged:?}");
     assert_eq!(merged.header("x-quorate-siblings"), Some("1"));
 }
 
 #[test]
 fn a_named_operation_is_applied_once() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("named");
     let web = HttpClient::of(&dev, 1);
     let id = "000102030405060708090a0b0c0d0e0f";
     let named = [("X-Quorate-Op-Id", id)];
-    let first = web.put("/kv/default/k", b"v", &named);
-    let second = HttpClient::of(&dev, 3).put("/kv/default/k", b"v", &named);
+    let first = web.put("/kv/named/k", b"v", &named);
+    let second = HttpClient::of(&dev, 3).put("/kv/named/k", b"v", &named);
     assert_eq!((first.status, second.status), (200, 200));
     assert_eq!(first.header("x-quorate-op-id"), Some(id));
-    assert_eq!(web.get("/kv/default/k", &[]).status, 200, "one value");
-    let other = web.put("/kv/default/k", b"w", &named);
+    assert_eq!(web.get("/kv/named/k", &[]).status, 200, "one value");
+    let other = web.put("/kv/named/k", b"w", &named);
     assert_eq!(
         (other.status, other.code()),
         (409, "op_id_reused".to_owned())
     );
-    let delete = web.delete("/kv/default/k", &named);
+    let delete = web.delete("/kv/named/k", &named);
     assert_eq!(delete.status, 400);
 }
 
 #[test]
 fn tokens_say_who_may_do_what() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("tokens");
     let with = |args: &[&str]| {
         let ca = ["tls", "token", "--ca", "quorate-dev/ca"];
         let made = dev.ok(&[&ca[..], args].concat());
@@ -189,11 +190,11 @@ fn tokens_say_who_may_do_what() {
     };
     let read = with(&["--role", "read"]);
     let write = with(&["--role", "write"]);
-    assert_eq!(write.put("/kv/default/k", b"v", &[]).status, 200);
-    assert_eq!(read.get("/kv/default/k", &[]).body, b"v");
+    assert_eq!(write.put("/kv/tokens/k", b"v", &[]).status, 200);
+    assert_eq!(read.get("/kv/tokens/k", &[]).body, b"v");
     for refused in [
-        read.put("/kv/default/k", b"w", &[]),
-        read.delete("/kv/default/k", &[]),
+        read.put("/kv/tokens/k", b"w", &[]),
+        read.delete("/kv/tokens/k", &[]),
     ] {
         assert_eq!((refused.status, refused.code()), (403, "denied".to_owned()));
     }
@@ -210,20 +211,20 @@ fn tokens_say_who_may_do_what() {
         web.without_token(),
     ] {
         for path in [
-            "/kv/default/k",
-            "/kv/default",
+            "/kv/tokens/k",
+            "/kv/tokens",
             "/v1/status",
             "/v1/ring",
             "/v1/buckets",
             "/v1/events",
-            "/v1/explain/default/k",
+            "/v1/explain/tokens/k",
             "/events",
         ] {
             let answer = outsider.get(path, &[]);
             assert_eq!(answer.status, 401, "{path}");
             assert!(answer.header("www-authenticate").is_some());
         }
-        assert_eq!(outsider.put("/kv/default/k", b"w", &[]).status, 401);
+        assert_eq!(outsider.put("/kv/tokens/k", b"w", &[]).status, 401);
         for open in ["/health/live", "/health/ready", "/metrics"] {
             assert_eq!(outsider.get(open, &[]).status, 200, "{open}");
         }
@@ -232,7 +233,7 @@ fn tokens_say_who_may_do_what() {
 
 #[test]
 fn another_name_for_this_host_gets_health_and_metrics_alone() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let web = HttpClient::of(&dev, 1);
     for (path, wanted) in [
         ("/", 403),
@@ -260,27 +261,27 @@ fn another_name_for_this_host_gets_health_and_metrics_alone() {
 
 #[test]
 fn what_cannot_work_is_told_so() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("errors");
     let web = HttpClient::of(&dev, 1);
-    let long = format!("/kv/default/{}", "k".repeat(4_097));
+    let long = format!("/kv/errors/{}", "k".repeat(4_097));
     let forged = [("X-Quorate-Context", "AAECAwQF")];
     let torn = [("X-Quorate-Context", "!")];
     for (answer, status, code) in [
-        (web.get("/kv/default/%zz", &[]), 400, "invalid_argument"),
-        (web.get("/kv/default/", &[]), 400, "invalid_argument"),
+        (web.get("/kv/errors/%zz", &[]), 400, "invalid_argument"),
+        (web.get("/kv/errors/", &[]), 400, "invalid_argument"),
         (web.get(&long, &[]), 400, "invalid_argument"),
-        (web.get("/kv/default/k?r=9", &[]), 400, "invalid_argument"),
-        (web.get("/kv/default/k?q=1", &[]), 400, "invalid_argument"),
+        (web.get("/kv/errors/k?r=9", &[]), 400, "invalid_argument"),
+        (web.get("/kv/errors/k?q=1", &[]), 400, "invalid_argument"),
         (web.get("/kv/none/k", &[]), 404, "unknown_bucket"),
         (web.put("/kv/none/k", b"v", &[]), 404, "unknown_bucket"),
-        (web.put("/kv/default/k", b"v", &forged), 400, "bad_context"),
-        (web.put("/kv/default/k", b"v", &torn), 400, "bad_context"),
-        (web.put("/kv/default", b"v", &[]), 400, "invalid_argument"),
+        (web.put("/kv/errors/k", b"v", &forged), 400, "bad_context"),
+        (web.put("/kv/errors/k", b"v", &torn), 400, "bad_context"),
+        (web.put("/kv/errors", b"v", &[]), 400, "invalid_argument"),
         (web.put("/v1/status", b"v", &[]), 405, "invalid_argument"),
         (web.get("/nothing", &[]), 404, "not_found"),
         // One value above the limit of the bucket, and one above the limit of all buckets.
         (
-            web.put("/kv/default/k", &vec![7; (1 << 20) + 1], &[]),
+            web.put("/kv/errors/k", &vec![7; (1 << 20) + 1], &[]),
             413,
             "invalid_argument",
         ),
@@ -295,13 +296,13 @@ fn what_cannot_work_is_told_so() {
     assert_eq!(wrong.header("allow"), Some("GET, HEAD"));
     let token = &web.token;
     let big = format!(
-        "PUT /kv/default/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
+        "PUT /kv/errors/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
          Content-Length: 999999999999\r\n\r\n"
     );
     assert_eq!(web.raw(big.as_bytes()).status, 413);
     let chunk = vec![b'x'; 1 << 20];
     let mut chunked = format!(
-        "PUT /kv/default/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
+        "PUT /kv/errors/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\
          Transfer-Encoding: chunked\r\n\r\n"
     )
     .into_bytes();
@@ -318,7 +319,7 @@ fn what_cannot_work_is_told_so() {
     );
     assert_eq!(web.raw(headers.as_bytes()).status, 431);
     assert_eq!(
-        web.get("/kv/default/k", &[]).status,
+        web.get("/kv/errors/k", &[]).status,
         404,
         "nothing was applied"
     );
@@ -388,7 +389,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
 
 #[test]
 fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let web = HttpClient::of(&dev, 1).without_token();
     let page = web.get("/", &[]);
     assert_eq!(page.status, 200);
@@ -405,7 +406,7 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
 
 #[test]
 fn each_operation_of_a_batch_has_its_own_outcome() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("batch");
     let web = HttpClient::of(&dev, 1);
     let ask = |operations: Value| {
         let body = json!({ "operations": operations }).to_string();
@@ -414,11 +415,11 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
         answer.json()["results"].as_array().unwrap().clone()
     };
     let results = ask(json!([
-        { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },
-        { "op": "put", "bucket": "default", "key_base64": "//8=", "value_base64": "AP8=" },
+        { "op": "put", "bucket": "batch", "key": "a", "value": "1", "op_id": "07".repeat(16) },
+        { "op": "put", "bucket": "batch", "key_base64": "//8=", "value_base64": "AP8=" },
         { "op": "put", "bucket": "nowhere", "key": "a", "value": "1" },
-        { "op": "put", "bucket": "default", "value": "1" },
-        { "op": "get", "bucket": "default", "key": "absent" },
+        { "op": "put", "bucket": "batch", "value": "1" },
+        { "op": "get", "bucket": "batch", "key": "absent" },
     ]));
     let statuses: Vec<_> = results.iter().map(|one| one["status"].clone()).collect();
     assert_eq!(statuses, [200, 200, 404, 400, 404]);
@@ -427,24 +428,24 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     assert_eq!(results[2]["error"]["code"], "unknown_bucket");
     let context = results[0]["context"].clone();
     let results = ask(json!([
-        { "op": "get", "bucket": "default", "key": "a" },
-        { "op": "get", "bucket": "default", "key_base64": "//8=" },
+        { "op": "get", "bucket": "batch", "key": "a" },
+        { "op": "get", "bucket": "batch", "key_base64": "//8=" },
         // Repeating an operation changes nothing.
-        { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },
-        { "op": "put", "bucket": "default", "key": "a", "value": "2", "if_absent": true },
+        { "op": "put", "bucket": "batch", "key": "a", "value": "1", "op_id": "07".repeat(16) },
+        { "op": "put", "bucket": "batch", "key": "a", "value": "2", "if_absent": true },
     ]));
     assert_eq!(results[3]["status"], 412);
     assert_eq!(results[0]["siblings"][0]["value"], "1");
     assert_eq!(results[1]["siblings"][0]["value_base64"], "AP8=");
     assert_eq!(results[2]["status"], 200);
     let results = ask(json!([
-        { "op": "delete", "bucket": "default", "key": "a", "context": context },
+        { "op": "delete", "bucket": "batch", "key": "a", "context": context },
     ]));
     assert_eq!(results[0]["status"], 200);
-    assert_eq!(web.get("/kv/default/a", &[]).status, 404);
+    assert_eq!(web.get("/kv/batch/a", &[]).status, 404);
 
     let many = |count: usize| {
-        let get = json!({ "op": "get", "bucket": "default", "key": "a" });
+        let get = json!({ "op": "get", "bucket": "batch", "key": "a" });
         let body = json!({ "operations": vec![get; count] }).to_string();
         web.post("/kv/_batch", body.as_bytes())
     };
@@ -452,11 +453,11 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     assert_eq!(many(1001).status, 400);
     // JSON writes each of these bytes as six, so only two of the values fit into one answer.
     assert!(
-        web.put("/kv/default/escaped", &vec![1; 1_000_000], &[])
+        web.put("/kv/batch/escaped", &vec![1; 1_000_000], &[])
             .status
             < 300
     );
-    let get = json!({"op": "get", "bucket": "default", "key": "escaped"});
+    let get = json!({"op": "get", "bucket": "batch", "key": "escaped"});
     let gets = json!({"operations": vec![get; 3]}).to_string();
     let results = &web.post("/kv/_batch", gets.as_bytes()).json()["results"];
     assert_eq!(results[1]["status"], 200);

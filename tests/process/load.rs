@@ -84,7 +84,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
 
 #[test]
 fn two_runs_are_compared() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     for (name, workload) in [("a.json", "get"), ("b.json", "put")] {
         let load = format!("run --workload {workload} --clients 4 --records 20 --duration 1s");
         let output = dev.bench(&[&words(&load)[..], &["--json", name]].concat());

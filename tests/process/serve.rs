@@ -401,3 +401,18 @@ async fn a_second_process_on_a_directory_exits_with_an_error() {
     first.kill().unwrap();
     first.wait().unwrap();
 }
+
+#[cfg(not(feature = "otlp"))]
+#[test]
+fn without_the_feature_a_node_that_should_export_traces_does_not_start() {
+    let dev = quorate_harness::Dev::idle();
+    let mut up = dev.launch(&["--detach", "--nodes", "1"]);
+    up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");
+    let output = up.output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && message.contains("--features otlp"),
+        "{output:?}"
+    );
+    assert!(TcpStream::connect(dev.ports.http(1)).is_err());
+}

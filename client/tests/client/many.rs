@@ -1,11 +1,8 @@
 //! Operations on many keys, sessions, and the blocking client.
 
-use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use bytes::Bytes;
@@ -13,7 +10,7 @@ use quorate_client::{Batch, Client, Outcome, Retry, blocking};
 use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
 
 use super::{
-    LONG, handler, storing,
+    LONG, SHORT, handler, storing,
     support::server::{Cluster, Reaction, error},
 };
 
@@ -48,7 +45,7 @@ async fn each_of_many_has_an_outcome_of_its_own() {
     let named = client.op_id();
     let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
     let [a, conflict, silence, b] = puts;
-    let silence = silence.timeout(Duration::from_millis(200));
+    let silence = silence.timeout(SHORT);
     let puts = [
         a,
         conflict,
@@ -189,10 +186,7 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
     let session = client.session();
     for key in ["hinted", "lost"] {
         session.bucket("b").put(key, "v").send().await.unwrap();
-        let get = session
-            .bucket("b")
-            .get(key)
-            .timeout(Duration::from_millis(200));
+        let get = session.bucket("b").get(key).timeout(SHORT);
         let error = get.send().await.unwrap_err();
         assert!(error.code() == ErrorCode::Stale, "{error:?}");
         assert_eq!(error.retry(), Retry::AfterPause);

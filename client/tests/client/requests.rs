@@ -14,7 +14,7 @@ use quorate_ring::{Placement, Token};
 use quorate_wire::{FeedReply, FoundItem, KeysReply, QueryReply, Request, Response};
 
 use super::{
-    LONG, handler, storing,
+    LONG, SHORT, handler, storing,
     support::{
         server::{Cluster, Reaction, Store},
         wait_until,
@@ -157,7 +157,10 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
     }
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
-    assert!(cluster.cancelled() >= 10);
+    wait_until("the cancellations have arrived", async || {
+        cluster.cancelled() >= 10
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -249,7 +252,7 @@ async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
         let value = value.clone();
         tasks.spawn(async move {
             let put = client.put("b", [n], value);
-            put.timeout(Duration::from_millis(400)).send().await
+            put.timeout(SHORT).send().await
         });
     }
     let mut unknown = 0;

@@ -198,11 +198,11 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits
 
 #[test]
 fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
-    let dev = Dev::start();
-    let table = ["import", "default", "-", "--format=csv", "--key=id"];
+    let dev = Dev::shared_with("quotes");
+    let table = ["import", "quotes", "-", "--format=csv", "--key=id"];
     assert!(dev.feed(&table, b"id,v\n0,\"a\n\"").status.success());
     assert!(!dev.feed(&table, b"id,v\n1,\"a\n2,b\n").status.success());
-    assert_eq!(export(&dev, "default").len(), 1);
+    assert_eq!(export(&dev, "quotes").len(), 1);
 
     dev.ok(&["bucket", "create", "day"]);
     let mut import = dev.command(&["import", "day", "-"]);

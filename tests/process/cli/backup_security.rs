@@ -4,16 +4,19 @@ use std::{
     fs,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, words};
 use serde_json::{Value, json};
 
 /// Key pairs from `age-keygen`, which protect nothing.
 const ANNA: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
+#[cfg(feature = "encryption")]
 const ANNA_KEY: &str = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
+#[cfg(feature = "encryption")]
 const BO: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305eqrs7zmc";
+#[cfg(feature = "encryption")]
 const BO_KEY: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
 
 /// Runs a command that must fail, say `why`, and print no escape character.
@@ -128,6 +131,20 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
     dev.ok(&words("backup verify good"));
 }
 
+#[cfg(not(feature = "encryption"))]
+#[test]
+fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
+    let dev = Dev::shared_with("secrets");
+    dev.ok(&words("put secrets k v"));
+    fs::write(dev.dir.path().join("recipients"), ANNA).unwrap();
+    for option in [&format!("-r {ANNA}"), "-R recipients"] {
+        let backup = format!("backup monday --bucket secrets {option}");
+        refused(&dev, &backup, "--features encryption");
+        assert!(!dev.dir.path().join("monday").exists());
+    }
+}
+
+#[cfg(feature = "encryption")]
 #[test]
 fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key() {
     let dev = Dev::start();
@@ -146,10 +163,10 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
     dev.node("stop", 3);
     let mut backup = dev
         .command(&words("backup monday -R both"))
-        .stdout(Stdio::null())
+        .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("the backup has begun", || {
+    quorate_harness::wait_until("the backup has begun", || {
         path("monday/default.1.keys.gz.age").exists()
     });
     backup.kill().unwrap();

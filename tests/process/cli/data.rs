@@ -5,9 +5,9 @@ use serde_json::json;
 
 #[test]
 fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("cards");
     let import = |options: &str| {
-        let line = format!("import default - --format csv {options}");
+        let line = format!("import cards - --format csv {options}");
         let table =
             b"id,card\nanna,89490200001234567891\nbert,89490200001234567892\ncleo,\ndora,lost\n";
         ended(&dev.feed(&words(&line), table)).json
@@ -19,24 +19,24 @@ fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() 
             .collect::<Vec<_>>()
     };
     assert_eq!(import("--key id")["failed"], 0);
-    dev.ok(&words("index create default by-card /card --number"));
-    let built = dev.ok(&words("index wait default by-card")).json;
+    dev.ok(&words("index create cards by-card /card --number"));
+    let built = dev.ok(&words("index wait cards by-card")).json;
     assert_eq!(built["skipped"], json!({ "count": 4, "exact": true }));
-    let found = dev.plain(&words("find default by-card")).output().unwrap();
+    let found = dev.plain(&words("find cards by-card")).output().unwrap();
     assert!(found.stdout.is_empty());
     assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
 
     assert_eq!(import("--key id --number card")["errors"][0]["line"], 5);
-    assert_eq!(keys("find default by-card 89490200001234567891"), ["anna"]);
-    assert_eq!(keys("find default by-card --from 0"), ["anna", "bert"]);
-    assert_eq!(keys("find default by-card --skipped"), ["dora"]);
-    let listed = dev.ok(&words("index list default")).json;
+    assert_eq!(keys("find cards by-card 89490200001234567891"), ["anna"]);
+    assert_eq!(keys("find cards by-card --from 0"), ["anna", "bert"]);
+    assert_eq!(keys("find cards by-card --skipped"), ["dora"]);
+    let listed = dev.ok(&words("index list cards")).json;
     assert_eq!(listed["indexes"][0]["skipped"]["count"], 1);
 }
 
 #[test]
 fn a_variable_that_is_not_set_widens_nothing() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok(&words("bucket create users --mode strong --sorted"));
     dev.ok(&words("index create users by-city /city"));
     dev.ok(&words("index wait users by-city"));

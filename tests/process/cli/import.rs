@@ -47,7 +47,7 @@ fn counters_are_imported_from_tables_and_restored_with_their_ends() {
 
 #[test]
 fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     for mode in ["siblings", "lww", "strong"] {
         let again = || {
             assert_eq!(import(&dev, &[mode], b"price\t12\n").json["imported"], 1);
@@ -71,49 +71,49 @@ fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
 
 #[test]
 fn files_that_only_look_like_keys_and_values_are_refused() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("formats");
     let snapshot = b"REDIS0011\xfa\tredis-ver\x057.2.4\xfa\nredis-bits\xc0@\tx\n";
     for (args, input, why) in [
-        (&["default"][..], &snapshot[..], "Redis"),
-        (&["default", "--format=tsv"], snapshot, "Redis"),
+        (&["formats"][..], &snapshot[..], "Redis"),
+        (&["formats", "--format=tsv"], snapshot, "Redis"),
         (
-            &["default"],
+            &["formats"],
             b"REDIS0011\xfa\x08aof-base\xc0\x01\0\x01k\x01v\xff\0\0\0\0\0\0\0\0",
             "append-only",
         ),
         (
-            &["default", "--format=tsv"],
+            &["formats", "--format=tsv"],
             b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\tb\r\n",
             "append-only",
         ),
         (
-            &["default"],
+            &["formats"],
             b"file a.aof.1.base.rdb seq 1 type b\n",
             "append-only",
         ),
         (
-            &["default", "--key=id", "--number=n"],
+            &["formats", "--key=id", "--number=n"],
             b"{\"id\":1}\n",
             "--number",
         ),
         (
-            &["default", "--key=id", "--number=n"],
+            &["formats", "--key=id", "--number=n"],
             b"id\tcity\n7\tOslo\n",
             "no column",
         ),
-        (&["default"], b"PK\x03\x04\0\tx\n", "not text"),
-        (&["default"], b"id\tcity\n7\tOslo\n", "--key"),
+        (&["formats"], b"PK\x03\x04\0\tx\n", "not text"),
+        (&["formats"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {
         let refused = import(&dev, args, input);
         assert_eq!(refused.exit, 2);
         assert!(refused.json.to_string().contains(why), "{}", refused.json);
     }
-    assert!(dev.output(&["keys", "default"]).stdout.is_empty());
+    assert!(dev.output(&["keys", "formats"]).stdout.is_empty());
 }
 
 #[test]
 fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     for (format, separator) in [("csv", ","), ("tsv", "\t")] {
         dev.ok(&["bucket", "create", format]);
         let table = "city,id,zip\nOslo,1,0150\nRome,2\nBern\nRiga,4,1050,x\n";

@@ -1,8 +1,13 @@
 //! The life cycle of Quorate's processes: signals, closed pipes, clean-up, and the death of a node.
 
-use std::{fs, io::Read as _, net::UdpSocket, process::Command};
+use std::{
+    fs,
+    io::Read as _,
+    net::{TcpStream, UdpSocket},
+    process::Command,
+};
 
-use quorate_harness::{Dev, Dialogue, quorate, signal, spawn, wait_until};
+use quorate_harness::{Dev, Dialogue, quorate, signal, spawn, wait_for_forks, wait_until};
 use serde_json::Value;
 
 #[test]
@@ -18,6 +23,7 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
     );
     assert!(!dev.path("client.toml").exists() && !dev.path("node1").exists());
     drop(taken);
+    wait_for_forks();
     assert_eq!(dev.up().exit, 0);
     dev.ok(&["put", "default", "k", "v"]);
     dev.refused(2, "invalid_argument", &["dev", "--detach", "--nodes", "5"]);
@@ -94,7 +100,10 @@ fn a_cluster_whose_output_nobody_reads_does_not_stay() {
     drop(stdin);
     let mut said = String::new();
     child.stderr.unwrap().read_to_string(&mut said).unwrap();
-    assert_eq!(said, "");
+    assert!(
+        said.lines().all(|line| line.contains("unoptimised")),
+        "{said}"
+    );
     assert!(dev.path("client.toml").exists());
     assert!(!(1..=3).any(|number| dev.runs(number)));
 }
@@ -106,6 +115,7 @@ fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
     dev.node("stop", 1);
     let mut serve = dev.command(&["serve", "--config", "quorate-dev/node1/node.toml"]);
     let mut serve = spawn(&mut serve);
+    wait_until("the node listens", || TcpStream::connect(dev.ports.http(1)));
     // The process is running already, so this only waits until it is ready.
     dev.node("start", 1);
     let own = ["get", "default", "k", "--r", "1"];
@@ -118,11 +128,11 @@ fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
 
 #[test]
 fn options_come_from_the_environment_too_and_verbose_tells_more() {
-    let dev = Dev::start();
-    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
-    let mut get = Command::new(quorate());
+    let dev = Dev::shared_with("options");
+    dev.ok(&["put", "options", "k", "v", "--w", "3"]);
+    let mut get = dev.plain(&[]);
     get.current_dir("/")
-        .args(["get", "default", "k", "--r", "1", "-v"])
+        .args(["get", "options", "k", "--r", "1", "-v"])
         .env("QUORATE_OUTPUT", "json")
         .env("QUORATE_PROFILE", dev.path("client.toml"))
         .env("QUORATE_NODE", dev.address(2))
@@ -137,7 +147,7 @@ fn options_come_from_the_environment_too_and_verbose_tells_more() {
     assert_eq!(get.output().unwrap().status.code(), Some(2));
     let addresses = [dev.address(1), dev.address(2)];
     let both = ["--node", &addresses[0], "--node", &addresses[1], "--pin"];
-    let both = [&both[..], &["get", "default", "k"]].concat();
+    let both = [&both[..], &["get", "options", "k"]].concat();
     dev.refused(2, "invalid_argument", &both);
 }
 

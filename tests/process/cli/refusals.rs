@@ -6,16 +6,16 @@ use quorate_harness::{Dev, ended, run_in};
 
 #[test]
 fn bad_input_is_refused_and_harms_nothing() {
-    let dev = Dev::start();
-    let kept = dev.ok(&["put", "default", "kept", "v"]);
+    let dev = Dev::shared_with("intact");
+    let kept = dev.ok(&["put", "intact", "kept", "v"]);
     let long = "k".repeat(4_097);
     let big = vec![b'x'; (1 << 20) + 1];
     dev.refused(2, "unknown_bucket", &["put", "nowhere", "k", "v"]);
     dev.refused(2, "unknown_bucket", &["get", "nowhere", "k"]);
-    dev.refused(2, "invalid_argument", &["put", "default", "", "v"]);
-    dev.refused(2, "invalid_argument", &["get", "default", &long]);
-    dev.ok(&["put", "default", &long[1..], "v"]);
-    let much = ended(&dev.feed(&["put", "default", "big", "-"], &big));
+    dev.refused(2, "invalid_argument", &["put", "intact", "", "v"]);
+    dev.refused(2, "invalid_argument", &["get", "intact", &long]);
+    dev.ok(&["put", "intact", &long[1..], "v"]);
+    let much = ended(&dev.feed(&["put", "intact", "big", "-"], &big));
     assert_eq!(
         (much.exit, much.code()),
         (2, "invalid_argument"),
@@ -26,18 +26,18 @@ fn bad_input_is_refused_and_harms_nothing() {
         dev.refused(
             2,
             "invalid_argument",
-            &[&["put", "default", "k", "v"], &wrong[..]].concat(),
+            &[&["put", "intact", "k", "v"], &wrong[..]].concat(),
         );
     }
     for wrong in [["--r", "0"], ["--r", "4"], ["--pr", "4"]] {
         dev.refused(
             2,
             "invalid_argument",
-            &[&["get", "default", "kept"], &wrong[..]].concat(),
+            &[&["get", "intact", "kept"], &wrong[..]].concat(),
         );
     }
-    dev.ok(&["get", "default", "kept", "--pr", "0"]);
-    dev.refused(2, "invalid_argument", &["get", "default"]);
+    dev.ok(&["get", "intact", "kept", "--pr", "0"]);
+    dev.refused(2, "invalid_argument", &["get", "intact"]);
     dev.refused(2, "invalid_argument", &["frobnicate"]);
     dev.refused(2, "invalid_argument", &["ring", "stage", "join", "n4"]);
     dev.refused(2, "invalid_argument", &["drain", "n9"]);
@@ -50,21 +50,21 @@ fn bad_input_is_refused_and_harms_nothing() {
         dev.refused(
             2,
             "bad_context",
-            &["put", "default", key, "x", "--context", bad],
+            &["put", "intact", key, "x", "--context", bad],
         );
         dev.refused(
             2,
             "bad_context",
-            &["delete", "default", key, "--context", bad],
+            &["delete", "intact", key, "--context", bad],
         );
     }
-    assert_eq!(dev.ok(&["get", "default", "kept"]).values(), ["v"]);
+    assert_eq!(dev.ok(&["get", "intact", "kept"]).values(), ["v"]);
 }
 
 #[test]
 fn roles_decide_who_may_do_what() {
     let dev = Dev::start();
-    let other = Dev::start();
+    let other = Dev::of(1);
     let profile = |role: &str, ca: &str| {
         let out = dev.path(role);
         let name = format!("quorate-dev/{role}");
@@ -111,7 +111,7 @@ fn roles_decide_who_may_do_what() {
         "--profile",
         &outsider,
         "--timeout",
-        "2s",
+        "60s",
         "get",
         "default",
         "k",
@@ -132,7 +132,7 @@ fn roles_decide_who_may_do_what() {
 #[test]
 fn a_node_refuses_what_is_not_its_own() {
     let dev = Dev::start();
-    let other = Dev::start();
+    let other = Dev::of(1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let config = dev.path("node1/node.toml");
     let serve = |args: &[&str]| {

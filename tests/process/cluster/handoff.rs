@@ -97,6 +97,8 @@ fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
     let owners = owners(&dev, "cart");
     let fallbacks = other_than(&owners);
     runtime.block_on(put(&dev, owners[0], "cart", "milk"));
+    // If a replica was slow, a fallback holds a hint of this value, and would return it below.
+    dev.ok(&["cluster", "wait-converged"]);
     for number in &owners {
         dev.node("kill", *number);
     }

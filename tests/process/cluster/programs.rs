@@ -7,9 +7,9 @@ use quorate_harness::{Dev, example, wait_until};
 
 #[test]
 fn a_program_without_async_writes_reads_lists_and_deletes() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("blocking");
     let client = blocking::Client::connect(&dev.profile()).expect("connects");
-    let bucket = client.bucket("default");
+    let bucket = client.bucket("blocking");
     let items = (0..300).map(|n| (format!("k{n}"), n.to_string()));
     let written = client.wait(bucket.put_many(items).send());
     assert!(written.iter().all(Result::is_ok));
@@ -25,10 +25,10 @@ fn a_program_without_async_writes_reads_lists_and_deletes() {
 
 #[test]
 fn no_write_replaces_a_value_that_the_program_has_not_read() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("unread");
     let client = blocking::Client::connect(&dev.profile()).expect("connects");
-    let plain = client.bucket("default");
-    let session = client.session().bucket("default");
+    let plain = client.bucket("unread");
+    let session = client.session().bucket("unread");
     client.wait(plain.put("k", "other").w(3).send()).unwrap();
     let written = client.wait(session.put("k", "first").send()).unwrap();
     let shown = written.context().unwrap_err().siblings;

@@ -63,9 +63,9 @@ fn a_scan_ends_in_the_contents_in_which_it_began() {
 #[test]
 fn the_writes_of_a_pipeline_take_effect_in_order() {
     const ROUNDS: usize = 200;
-    let dev = Dev::start();
-    let mut writer = Redis::ready(&dev, 1);
-    let mut reader = Redis::ready(&dev, 2);
+    let dev = Dev::shared();
+    let mut writer = Redis::select(&dev, 1, 5);
+    let mut reader = Redis::select(&dev, 2, 5);
     // Without the order, the short pointer would overtake its long document.
     let document = "x".repeat(20_000);
     thread::scope(|scope| {
@@ -97,11 +97,11 @@ fn a_client_may_write_its_whole_pipeline_before_it_reads() {
 
 #[test]
 fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
-    let dev = Dev::start();
-    dev.insist(&words("bucket create redis-1 --sorted --mode strong"));
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = Dev::shared();
+    dev.insist(&words("bucket create redis-4 --sorted --mode strong"));
+    let mut redis = Redis::open(&dev, 1);
     let keys: BTreeSet<_> = (0..250).map(|number| format!("k{number}")).collect();
-    for database in 0..2 {
+    for database in [3, 4] {
         redis.ask(&format!("SELECT {database}"));
         wait_until("the node knows the bucket", || redis.ask("GET k").is_null());
         for key in &keys {
@@ -163,7 +163,7 @@ fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches()
 #[test]
 fn a_script_is_one_atomic_step_through_any_node() {
     const ROUNDS: u64 = 30;
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let add = "local sum = (redis.call('GET', KEYS[1]) or 0) + 1 redis.call('SET', KEYS[1], sum) return sum";
     let work = |mut redis: Redis| {
         let mut once = || {
@@ -176,7 +176,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
             .map(|_| wait_until("the script runs", &mut once))
             .collect::<Vec<_>>()
     };
-    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::ready(&dev, number));
+    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::select(&dev, number, 6));
     let mut sums = thread::scope(|scope| {
         let threads = clients.map(|redis| scope.spawn(move || work(redis)));
         threads.map(|thread| thread.join().unwrap()).concat()
@@ -184,7 +184,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
     sums.sort_unstable();
     assert_eq!(sums, (1..=6 * ROUNDS).collect::<Vec<_>>());
 
-    let mut redis = Redis::ready(&dev, 1);
+    let mut redis = Redis::select(&dev, 1, 6);
     let both = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)";
     redis.write(&encode(["EVAL", both, "2", "a", "b"])).unwrap();
     assert!(begins(&redis.read(), "-ERR only one key changes"));
@@ -258,7 +258,7 @@ fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
 
 #[test]
 fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok(&words("bucket create redis-1 --sorted"));
     dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
     let mut redis = Redis::open(&dev, 1);

@@ -22,14 +22,14 @@ use std::{
     io::Write as _,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use quorate_client::{ErrorCode, Got};
 use quorate_harness::{
-    Dev, wait_until_async,
+    Dev, wait_until, wait_until_async,
     writers::{hold, under_fire},
 };
 
@@ -144,11 +144,12 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     let stop = Arc::new(AtomicBool::new(false));
     let client = runtime.block_on(dev.client());
     let done = stop.clone();
+    let reads = Arc::new(AtomicU64::new(0));
+    let counted = reads.clone();
     let task = runtime.spawn(async move {
         let session = client.session().bucket("default");
         let mut written = 0;
         let mut stale = 0;
-        let mut read = 0;
         let mut next = 0;
         while !done.load(Ordering::Relaxed) {
             next += 1;
@@ -162,22 +163,24 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
                     Ok(got) => {
                         assert!(written <= number(&got), "{written} was written: {got:?}");
                         written = written.max(number(&got));
-                        read += 1;
+                        counted.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) if error.code() == ErrorCode::Stale => stale += 1,
                     Err(_) => {}
                 }
             }
         }
-        (written, read, stale)
+        (written, stale)
     });
     for number in [1, 2, 3, 1, 2, 3] {
         dev.node("kill", number);
         hold();
         dev.node("start", number);
     }
+    wait_until("enough reads have succeeded", || {
+        reads.load(Ordering::Relaxed) > 100 || task.is_finished()
+    });
     stop.store(true, Ordering::Relaxed);
-    let (written, read, stale) = runtime.block_on(task).expect("it does not panic");
-    eprintln!("{written} written, {read} read, {stale} stale");
-    assert!(read > 100, "{read}");
+    let (written, stale) = runtime.block_on(task).expect("it does not panic");
+    eprintln!("{written} written, {reads:?} read, {stale} stale");
 }

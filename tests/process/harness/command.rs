@@ -68,14 +68,16 @@ pub fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-/// Returns a command that runs in `dir`, and does not see the profile or the state of the user.
+/// Returns a command that runs in `dir`, and does not see the options, profile or state of the user.
 pub(crate) fn isolated(program: impl AsRef<Path>, dir: &Path) -> Command {
     let mut command = Command::new(program.as_ref());
     command
         .current_dir(dir)
         .env("XDG_STATE_HOME", dir.join("state"))
-        .env("XDG_CONFIG_HOME", dir.join("config"))
-        .env_remove("QUORATE_PROFILE");
+        .env("XDG_CONFIG_HOME", dir.join("config"));
+    for option in ["PROFILE", "NODE", "PIN", "OUTPUT", "TIMEOUT"] {
+        command.env_remove(format!("QUORATE_{option}"));
+    }
     command
 }
 

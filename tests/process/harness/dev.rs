@@ -3,8 +3,10 @@
 use std::{
     fs,
     io::Write as _,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
+    sync::LazyLock,
     time::Duration,
 };
 
@@ -16,22 +18,54 @@ use crate::{
     command::{Ended, ended, isolated, quorate_in, words},
     ports::Ports,
     programs::quorate_bench,
-    wait::wait_until,
+    wait::{WAIT_MAX, wait_until},
+    watchdog::Watchdog,
 };
 
 /// A cluster of `quorate dev` in a temporary directory. Its nodes are numbered from 1.
 ///
-/// Dropping it stops the nodes. If the test has failed, the ends of their logs are printed.
+/// Dropping it stops the nodes, unless they are [shared](Self::shared). If the test has failed, the ends of
+/// their logs are printed.
 #[derive(Debug)]
 pub struct Dev {
     /// The working directory of all commands. The cluster is in its subdirectory `quorate-dev`.
     pub dir: TempDir,
     /// The ports of the nodes.
     pub ports: Ports,
+    /// Removes the cluster if the test process ends without dropping it. This is `None` if the test
+    /// uses the shared cluster.
+    watchdog: Option<Watchdog>,
 }
 
 /// Starting, stopping and inspecting nodes.
 impl Dev {
+    /// Returns the cluster of three nodes that all tests without faults share, with a new working directory.
+    ///
+    /// Other tests run at the same time. So create buckets with names that no other test uses, and leave the
+    /// bucket `default`, the nodes and the ring alone.
+    pub fn shared() -> Self {
+        // A static is never dropped, so the watchdog removes this cluster.
+        static CLUSTER: LazyLock<Dev> = LazyLock::new(|| {
+            let cluster = Dev::start();
+            cluster.wait_until_settled();
+            cluster
+        });
+        let dir = tempfile::tempdir().unwrap();
+        symlink(CLUSTER.path(""), dir.path().join("quorate-dev")).unwrap();
+        Self {
+            dir,
+            ports: CLUSTER.ports.clone(),
+            watchdog: None,
+        }
+    }
+
+    /// Returns the [shared](Self::shared) cluster, with a new bucket that has the default settings.
+    pub fn shared_with(bucket: &str) -> Self {
+        let dev = Self::shared();
+        dev.ok(&["bucket", "create", bucket]);
+        dev
+    }
+
     /// Starts three nodes, and waits until they are ready.
     pub fn start() -> Self {
         Self::of(3)
@@ -41,6 +75,7 @@ impl Dev {
     pub fn of(nodes: u16) -> Self {
         let dev = Self::idle();
         let mut up = dev.launch(&["--detach", "--nodes", &nodes.to_string()]);
+        up.stdin(dev.watchdog.as_ref().unwrap().delay());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
         dev
@@ -48,8 +83,10 @@ impl Dev {
 
     /// Reserves a directory and ports, but starts nothing.
     pub fn idle() -> Self {
+        let dir = tempfile::tempdir().unwrap();
         Self {
-            dir: tempfile::tempdir().unwrap(),
+            watchdog: Some(Watchdog::start(dir.path())),
+            dir,
             ports: Ports::reserve(),
         }
     }
@@ -149,6 +186,10 @@ impl Dev {
 impl Dev {
     /// Returns a command with text output, as a person would type it.
     pub fn plain(&self, args: &[&str]) -> Command {
+        assert!(
+            self.watchdog.is_some() || !args.contains(&"dev"),
+            "a test with faults needs its own cluster"
+        );
         let mut command = quorate_in(self.dir.path());
         command.args(args);
         command
@@ -186,10 +227,13 @@ impl Dev {
         self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
 
-    /// Runs a command that must succeed.
+    /// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not
+    /// depend on the speed of the machine.
     #[track_caller]
     pub fn ok(&self, args: &[&str]) -> Ended {
-        let ended = self.run(args);
+        let mut command = self.command(args);
+        command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
+        let ended = ended(&command.output().unwrap());
         assert_eq!(ended.exit, 0, "{args:?}: {}", ended.json);
         ended
     }
@@ -286,16 +330,17 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        if !self.path("client.toml").exists() {
-            return;
-        }
-        let stopped = self.output(&["dev", "stop"]);
         if std::thread::panicking() {
             let logs = (1..).map(|number| self.path(&format!("node{number}/node.log")));
             logs.take_while(|log| log.exists())
                 .for_each(|log| print_log_tail(&log));
-        } else {
-            assert!(stopped.status.success(), "the cluster stops: {stopped:?}");
+        }
+        if self.watchdog.is_some() && self.path("client.toml").exists() {
+            let stopped = self.output(&["dev", "stop"]);
+            assert!(
+                stopped.status.success() || std::thread::panicking(),
+                "the cluster stops: {stopped:?}"
+            );
         }
     }
 }

@@ -17,8 +17,7 @@ use bytes::BytesMut;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TokioRuntime};
 use quorate_client::{
     tls::{Alpn, Credentials, Identity, Role, SERVER_NAME},
-    transport,
-    transport::EndpointKeys,
+    transport::{self, EndpointKeys},
 };
 use quorate_ring::Ring;
 use quorate_server::{
@@ -26,8 +25,8 @@ use quorate_server::{
     serve_within, view::text::hex,
 };
 use quorate_wire::{
-    Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body, frame,
-    frame::kind,
+    Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
+    frame::{self, kind},
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -35,7 +34,10 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use crate::{ports::Ports, wait::wait_until_async};
+use crate::{
+    ports::Ports,
+    wait::{wait_for_forks, wait_until_async},
+};
 
 /// The cluster id in all certificates.
 pub const CLUSTER: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
@@ -195,6 +197,8 @@ pub struct EmbeddedNode {
 impl EmbeddedNode {
     /// Starts a node with this configuration.
     pub fn start(config: NodeConfig) -> Self {
+        // An earlier node of this test may have had the same ports and data directory.
+        wait_for_forks();
         let stop = Stop::default();
         let stopped = stop.clone();
         let thread = thread::spawn(move || serve_within(&config, &stopped));

@@ -1,6 +1,7 @@
 //! The harness for tests with real processes.
 //!
 //! - [`Dev`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
+//! - [`http`] and [`redis`] are small clients for those ports, and [`writers`] checks durability.
 //! - [`embedded`] runs nodes on threads of the test, and sends raw frames to them.
 //! - [`wait_until`] waits for a state. A test sleeps only where the passing of time is its scenario.
 //! - [`quorate`], [`quorate_bench`] and [`example`] return the paths of freshly built programs.
@@ -21,6 +22,7 @@ mod ports;
 mod programs;
 pub mod redis;
 mod wait;
+mod watchdog;
 pub mod writers;
 
 pub use command::{
@@ -29,4 +31,4 @@ pub use command::{
 pub use dev::{Dev, print_log_tail};
 pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
-pub use wait::{Attempt, WAIT_MAX, wait_until, wait_until_async};
+pub use wait::{Attempt, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};

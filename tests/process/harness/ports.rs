@@ -1,8 +1,12 @@
 //! Gives each cluster ports on loopback that no other test uses, in this process or in another.
 
 use std::{
+    fs,
     net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 /// The lowest test port. All lie below the ephemeral range, or an outgoing connection could take the
@@ -14,15 +18,15 @@ const BLOCK_PORTS: u16 = 2 * NODES_MAX;
 /// How far `quorate dev` puts its Redis ports below its QUIC ports.
 const REDIS_BELOW: u16 = 1_000;
 
-/// The ports for up to ten nodes, which are numbered from 1. They are reserved until this is dropped.
+/// The ports for up to ten nodes, which are numbered from 1. They are reserved as long as a clone exists.
 ///
 /// A block has 20 ports. QUIC uses the first ten on UDP, and HTTP the last ten on TCP. The Redis
 /// ports fall on the first ten TCP ports of a lower block, which that block does not use.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Ports {
     base: u16,
     /// Holds the last UDP port of the block, which marks the block as taken.
-    _reservation: UdpSocket,
+    _reservation: Arc<UdpSocket>,
 }
 
 impl Ports {
@@ -42,13 +46,18 @@ impl Ports {
     fn try_reserve(base: u16) -> Option<Self> {
         let ports = Self {
             base,
-            _reservation: UdpSocket::bind(loopback(base + BLOCK_PORTS - 1)).ok()?,
+            _reservation: UdpSocket::bind(loopback(base + BLOCK_PORTS - 1))
+                .ok()?
+                .into(),
         };
         // Other programs, and nodes that a killed test has left behind, hold no reservation. Probe
         // by connecting: a socket bound as a probe could live on in a process that another test forks.
         let mut tcp = (1..=NODES_MAX).flat_map(|number| [ports.http(number), ports.redis(number)]);
         let is_free = tcp.all(|address| TcpStream::connect(address).is_err());
-        is_free.then_some(ports)
+        let udp = fs::read_to_string("/proc/net/udp").unwrap_or_default();
+        let has_udp =
+            (base..base + BLOCK_PORTS - 1).any(|port| udp.contains(&format!(":{port:04X} ")));
+        (is_free && !has_udp).then_some(ports)
     }
 
     /// Returns the QUIC address of a node.

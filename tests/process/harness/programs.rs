@@ -40,7 +40,7 @@ fn find(name: &str) -> &'static Path {
     found.unwrap_or_else(|| panic!("{name} is not among the programs: {:?}", *PROGRAMS))
 }
 
-/// Builds the programs with the profile of the running test, and returns their paths.
+/// Builds the programs with the profile and the features of the running test, and returns their paths.
 fn build() -> Vec<PathBuf> {
     // The running test is TARGET/PROFILE/deps/NAME.
     let executable = env::current_exe().unwrap();
@@ -59,6 +59,12 @@ fn build() -> Vec<PathBuf> {
         .args(["--message-format", "json-render-diagnostics"])
         .args(["--profile", profile, "--target-dir"])
         .arg(directory.parent().unwrap());
+    if cfg!(feature = "encryption") {
+        cargo.args(["--features", "encryption"]);
+    }
+    if cfg!(feature = "otlp") {
+        cargo.args(["--features", "otlp"]);
+    }
     // Cargo describes this package in the test's environment. The build script of `ring` watches
     // these variables, and would run again if it saw them.
     for (name, _) in env::vars_os() {

@@ -53,6 +53,15 @@ impl Redis {
         })
     }
 
+    /// Waits until the node serves a database. On the shared cluster, each test needs its own database.
+    pub fn select(dev: &Dev, number: u16, database: u8) -> Self {
+        wait_until("the node serves the database", || {
+            let mut redis = Self::open(dev, number);
+            redis.try_ask(&format!("SELECT {database}"))?;
+            (redis.try_ask("EXISTS nothing")? == 0).then_some(redis)
+        })
+    }
+
     /// Sends these bytes unchanged.
     pub fn write(&mut self, bytes: &str) -> io::Result<()> {
         self.0.get_mut().write_all(bytes.as_bytes())

@@ -2,6 +2,7 @@
 
 use std::{
     fmt::Debug,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -70,6 +71,26 @@ pub async fn wait_until_async<A: Attempt>(
             Ok(output) => return output,
             Err(found) => tokio::time::sleep(next_pause(began, what, &found)).await,
         }
+    }
+}
+
+/// Waits until the sockets and file locks that this process has closed are really released.
+///
+/// While another test starts a program, the child holds copies of them from its `fork` until its `exec`.
+pub fn wait_for_forks() {
+    const PF_FORKNOEXEC: u32 = 0x40;
+    let own = std::process::id().to_string();
+    for process in fs::read_dir("/proc").unwrap().flatten() {
+        wait_until("a child has started its program", || {
+            let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
+            let fields: Vec<_> = stat.rsplit(") ").next().unwrap().split(' ').collect();
+            match fields[..] {
+                [state, parent, _, _, _, _, flags, ..] if parent == own && state != "Z" => {
+                    flags.parse::<u32>().unwrap() & PF_FORKNOEXEC == 0
+                }
+                _ => true,
+            }
+        });
     }
 }
 

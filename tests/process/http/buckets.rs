@@ -4,7 +4,7 @@ use quorate_harness::{Dev, http::HttpClient, wait_until};
 
 #[test]
 fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let web = HttpClient::of(&dev, 1);
     let other = HttpClient::of(&dev, 2);
     let put =

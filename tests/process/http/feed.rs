@@ -14,21 +14,20 @@ use serde_json::json;
 
 #[test]
 fn a_read_waits_until_its_entity_tag_differs() {
-    let dev = Dev::start();
-    dev.ok(&words("bucket create chat --sorted"));
+    let dev = Dev::shared_with("tagged");
+    dev.ok(&words("bucket create rooms --sorted"));
     let web = HttpClient::of(&dev, 1);
     let other = HttpClient::of(&dev, 2);
     for (read, write) in [
-        ("/kv/default/k", "/kv/default/k"),
-        ("/items/chat/room", "/kv/chat/room?sort=a"),
+        ("/kv/tagged/k", "/kv/tagged/k"),
+        ("/items/rooms/room", "/kv/rooms/room?sort=a"),
     ] {
         other.put(write, b"one", &[]);
         let first = web.get(read, &[]);
         let known = [("If-None-Match", first.header("etag").unwrap())];
         assert_eq!(web.get(&format!("{read}?wait=100ms"), &known).status, 304);
         assert_eq!(
-            web.get("/kv/default/none", &[("If-None-Match", "*")])
-                .status,
+            web.get("/kv/tagged/none", &[("If-None-Match", "*")]).status,
             404
         );
         let changed = thread::scope(|scope| {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn items_are_written_paged_and_found() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("unsorted");
     dev.ok(&words("bucket create chat --sorted"));
     dev.ok(&words("index create chat by-author /by"));
     let web = HttpClient::of(&dev, 1);
@@ -71,13 +71,13 @@ fn items_are_written_paged_and_found() {
         web.get("/index/chat/by-author", &[]).json()["items"],
         json!([])
     );
-    assert_eq!(web.put("/kv/default/k?sort=a", b"v", &[]).status, 400);
+    assert_eq!(web.put("/kv/unsorted/k?sort=a", b"v", &[]).status, 400);
 }
 
 /// The worker of "A queue" in `data.md`. Each job sorts before all that came earlier.
 #[test]
 fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
-    let dev = Dev::start();
+    let dev = Dev::shared();
     dev.ok(&words("bucket create jobs --sorted --mode strong"));
     let producer = HttpClient::of(&dev, 1);
     let worker = HttpClient::of(&dev, 2);

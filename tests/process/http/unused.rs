@@ -109,7 +109,7 @@ fn in_batches(web: &HttpClient) {
 
 #[test]
 fn unknown_and_unused_input_is_refused_by_name() {
-    let dev = Dev::of(1);
+    let dev = Dev::shared();
     let web = HttpClient::of(&dev, 1);
     dev.insist(&words("bucket create bucket --mode strong --sorted"));
     dev.insist(&words("index create bucket index /name"));

@@ -91,11 +91,11 @@ fn a_value_keeps_its_content_type() {
 
 #[test]
 fn a_ttl_is_renewed_without_the_value() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("renewed");
     dev.ok(&words("bucket create exact --mode strong"));
     let web = HttpClient::of(&dev, 1);
     let other = HttpClient::of(&dev, 2);
-    for path in ["/kv/default/session", "/kv/exact/session"] {
+    for path in ["/kv/renewed/session", "/kv/exact/session"] {
         let renew = |ttl: &str, headers: &[(&str, &str)]| {
             other.ask("POST", &format!("{path}?op=renew&ttl={ttl}"), headers, b"")
         };
@@ -149,20 +149,26 @@ fn a_ttl_is_renewed_without_the_value() {
 
     // Equal siblings are renewed together. Different ones must be merged first.
     for (value, status, siblings) in [(b"a", 200, "1"), (b"a", 200, "2"), (b"b", 409, "3")] {
-        assert_eq!(web.put("/kv/default/k", value, &[]).status, 200);
+        assert_eq!(web.put("/kv/renewed/k", value, &[]).status, 200);
         assert_eq!(
-            other.post("/kv/default/k?op=renew&ttl=1h", b"").status,
+            other.post("/kv/renewed/k?op=renew&ttl=1h", b"").status,
             status
         );
         assert_eq!(
-            web.get("/kv/default/k", &[]).header("x-quorate-siblings"),
+            web.get("/kv/renewed/k", &[]).header("x-quorate-siblings"),
             Some(siblings)
         );
     }
     for mode in ["lww", "counter"] {
-        dev.ok(&["bucket", "create", mode, "--mode", mode]);
+        dev.ok(&[
+            "bucket",
+            "create",
+            &format!("renewed-{mode}"),
+            "--mode",
+            mode,
+        ]);
         assert_eq!(
-            web.post(&format!("/kv/{mode}/k?op=renew&ttl=1h"), b"")
+            web.post(&format!("/kv/renewed-{mode}/k?op=renew&ttl=1h"), b"")
                 .status,
             400
         );
@@ -171,32 +177,28 @@ fn a_ttl_is_renewed_without_the_value() {
 
 #[test]
 fn the_command_line_and_batches_renew_and_keep_the_type() {
-    let dev = Dev::start();
+    let dev = Dev::shared_with("pages");
     let web = HttpClient::of(&dev, 1);
-    let put = words("put default page open --ttl 1h --content-type text/html");
+    let put = words("put pages page open --ttl 1h --content-type text/html");
     wait_until("the nodes know the time", || dev.run(&put).exit == 0);
     let expiry = || {
-        let got = web.get("/kv/default/page", &[]);
+        let got = web.get("/kv/pages/page", &[]);
         assert_eq!(got.header("content-type"), Some("text/html"));
         got.header("x-quorate-expires-at").map(str::to_owned)
     };
     let first = expiry();
-    let renew = words("renew default page --ttl 5h");
+    let renew = words("renew pages page --ttl 5h");
     wait_until("the value is renewed", || dev.run(&renew).exit == 0);
     assert!(first.is_some() && first < expiry());
-    assert_eq!(dev.run(&words("renew default missing --ttl 0s")).exit, 3);
-    assert_eq!(
-        dev.run(&words("renew default page")).exit,
-        2,
-        "it has no ttl"
-    );
+    assert_eq!(dev.run(&words("renew pages missing --ttl 0s")).exit, 3);
+    assert_eq!(dev.run(&words("renew pages page")).exit, 2, "it has no ttl");
 
     let batch =
-        br#"{"operations": [{"op": "renew", "bucket": "default", "key": "page", "ttl": "0s"}]}"#;
+        br#"{"operations": [{"op": "renew", "bucket": "pages", "key": "page", "ttl": "0s"}]}"#;
     assert_eq!(web.post("/kv/_batch", batch).status, 200);
     assert_eq!(expiry(), None);
 
-    dev.ok(&words("renew default page --ttl 0s"));
-    dev.ok(&words("put default page closed --context last"));
-    assert_eq!(dev.ok(&words("get default page")).values(), ["closed"]);
+    dev.ok(&words("renew pages page --ttl 0s"));
+    dev.ok(&words("put pages page closed --context last"));
+    assert_eq!(dev.ok(&words("get pages page")).values(), ["closed"]);
 }

@@ -45,6 +45,8 @@ async fn clients_are_told_a_new_ring_without_asking() {
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
     let mut operator = cluster.client(0, Role::Admin).await;
+    // The first ring change of a new cluster would make the plan obsolete.
+    super::wait_for_readiness(&cluster, 200).await;
     let mut ask =
         async |request: RingRequest| match operator.ask(&request.within(super::TIMEOUT_MS)).await {
             Response::Error(error) => panic!("{error:?}"),

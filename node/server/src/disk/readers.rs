@@ -408,6 +408,8 @@ mod tests {
         });
         assert!(!readers.clients.state().queue.is_empty());
         completed(&readers, &mut results, 100);
+        // A thread that was woken for those reads may not have run yet, and would be counted below.
+        drive(&readers, || readers.clients.state().awake == 0);
         let gate = disk.gate.write();
         readers.submit(reads(HANGING..HANGING + 100, false));
         drive(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Stdio};
 use quorate_harness::{
     Dev, ended,
     output::{export, printed},
-    wait_until, words,
+    signal, wait_until, words,
 };
 use serde_json::json;
 
@@ -289,20 +289,25 @@ fn an_interrupted_backup_is_continued() {
             value.to_str().unwrap(),
         ]);
     }
-    // A second backup to the same directory is refused, because it would write the same files.
-    let mut first = dev.command(&["backup", "b"]);
-    let mut first = first.stdout(Stdio::null()).spawn().unwrap();
-    let written = dev.dir.path().join("b/default.1.keys.gz");
-    wait_until("the backup has begun", || written.exists());
-    dev.refused(2, "invalid_argument", &["backup", "b"]);
-    first.kill().unwrap();
-    first.wait().unwrap();
-    if !dev.dir.path().join("b/backup.json").exists() {
-        dev.refused(2, "invalid_argument", &["restore", "b"]);
-        dev.ok(&["bucket", "create", "other"]);
-        dev.refused(2, "invalid_argument", &["backup", "b", "--bucket", "other"]);
-        assert_eq!(dev.ok(&["backup", "b"]).json["keys"], 40);
-    }
+    let folder = dev.dir.path().join("b");
+    wait_until("a backup is killed before it ends", || {
+        let _ = fs::remove_dir_all(&folder);
+        let mut first = dev.command(&["backup", "b"]);
+        let mut first = first.stdout(Stdio::null()).spawn().unwrap();
+        wait_until("the backup has begun", || {
+            folder.join("default.1.keys.gz").exists()
+        });
+        signal(first.id(), "STOP");
+        // A second backup to the same directory is refused, because it would write the same files.
+        dev.refused(2, "invalid_argument", &["backup", "b"]);
+        first.kill().unwrap();
+        first.wait().unwrap();
+        !folder.join("backup.json").exists()
+    });
+    dev.refused(2, "invalid_argument", &["restore", "b"]);
+    dev.ok(&["bucket", "create", "other"]);
+    dev.refused(2, "invalid_argument", &["backup", "b", "--bucket", "other"]);
+    assert_eq!(dev.ok(&["backup", "b"]).json["keys"], 40);
     assert_eq!(dev.ok(&["backup", "verify", "b"]).json["keys"], 40);
 
     // The backup can be restored into a smaller cluster with fewer partitions.

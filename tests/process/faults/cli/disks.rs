@@ -108,7 +108,17 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
         log.lines()
             .any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
     });
-    dev.ok(&["put", "default", "meanwhile", "v"]);
+    // Keys outside the lost token range remain available. Which keys those are depends on the ring's
+    // random hash seed.
+    let outside = (0..KEYS)
+        .map(|number| format!("meanwhile{number}"))
+        .find(|key| dev.run(&["get", "default", key]).exit == 3);
+    dev.ok(&[
+        "put",
+        "default",
+        &outside.expect("most keys are available"),
+        "v",
+    ]);
 
     dev.node("start", 3);
     wait_until("all copies are whole", || {

@@ -32,6 +32,9 @@ fn a_log_that_cannot_be_written_costs_log_lines_only() {
     // The pipe of n2's log is closed. The pipe of n3's log stays open, but nobody reads it.
     drop(nodes[1].stderr.take());
     for number in 1..=3 {
+        wait_until("the node listens", || {
+            TcpStream::connect(dev.ports.http(number))
+        });
         // The node is running already, so this only waits until it is ready.
         dev.node("start", number);
     }

@@ -9,11 +9,11 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use quorate_harness::{
-    Dev,
+    Dev, WAIT_MAX,
     redis::{Redis, begins},
     wait_until,
 };
@@ -38,7 +38,9 @@ fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -
     let mut told = RedisHistory::default();
     let mut connection = None;
     let mut turn = usize::from(client);
-    while !stop.load(Ordering::Relaxed) {
+    let deadline = Instant::now() + WAIT_MAX;
+    // A slow machine needs longer than the faults last to produce enough history.
+    while !stop.load(Ordering::Relaxed) || (told.sums.len() < 20 && Instant::now() < deadline) {
         let Some(open) = &mut connection else {
             turn += 1;
             connection = Redis::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);

@@ -5,13 +5,13 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use quorate_client::{Client, Outcome};
-use quorate_harness::Dev;
+use quorate_harness::{Dev, wait_until};
 
 const CLIENTS: usize = 6;
 
@@ -94,10 +94,12 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     let dev = Dev::of(3);
     dev.ok(&["bucket", "create", "agreed", "--mode", "strong"]);
     let stop = Arc::new(AtomicBool::new(false));
+    let rounds = Arc::new(AtomicU64::new(0));
     let mut tasks = Vec::new();
     for number in 0..CLIENTS {
         let client = dev.client().await;
         let stop = Arc::clone(&stop);
+        let rounds = Arc::clone(&rounds);
         tasks.push(tokio::spawn(async move {
             let mut sums = StrongHistory::default();
             let mut words = StrongHistory::default();
@@ -110,6 +112,7 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
                 let version = extend(&client, &word).await;
                 words.add(begun, version);
                 own.push((word, version));
+                rounds.fetch_add(1, Ordering::Relaxed);
             }
             (sums, words, own)
         }));
@@ -124,6 +127,9 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
         tokio::time::sleep(Duration::from_millis(700)).await;
         dev.node(end, node);
     }
+    wait_until("the history is long enough", || {
+        rounds.load(Ordering::Relaxed) > 50
+    });
     stop.store(true, Ordering::Relaxed);
     let mut sums = StrongHistory::default();
     let mut words = StrongHistory::default();

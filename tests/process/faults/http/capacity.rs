@@ -88,8 +88,11 @@ pub(super) fn until_waiting(web: &HttpClient, count: usize) {
 
 #[test]
 fn ten_thousand_connections_wait_and_wake_at_once() {
-    // Fewer on a system that allows a process less than 20,000 files.
-    let count = usize::try_from(allow_many_files() / 2).unwrap().min(10_000);
+    let count = 10_000;
+    assert!(
+        allow_many_files() >= 20_000,
+        "this test needs a hard limit of 20,000 open files (`ulimit -Hn`)"
+    );
     let dev = Dev::of(1);
     dev.ok(&["bucket", "set", "default", "--feed", "1h"]);
     let web = HttpClient::of(&dev, 1);

@@ -31,7 +31,7 @@ fn assert_nothing_is_left(dev: &Dev) {
 #[test]
 fn every_interface_gets_a_row_for_puts_and_for_gets() {
     let dev = Dev::idle();
-    let output = peers(&dev, "--without etcd,valkey --rounds 1 --duration 200ms")
+    let output = peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s")
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
