@@ -1,0 +1,69 @@
+//! The keys of one Redis command or HTTP batch share the messages between nodes, and wait for memory.
+
+use std::io::Write as _;
+
+use quorate_harness::{Dev, http::HttpClient, redis::Redis, wait_until, words};
+use serde_json::{Value, json};
+
+const KEYS: u32 = 1_000;
+
+#[test]
+fn many_keys_take_fewer_messages_than_keys() {
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    let mut redis = Redis::ready(&dev, 1);
+    let mut before = 0.0;
+    // Alone, each key would need a message to each of the two other replicas.
+    let mut count_messages = |what: &str| {
+        let now = web.metrics()["quorate_peer_messages_sent_total"];
+        let sent = now - std::mem::replace(&mut before, now);
+        eprintln!("{what}: {sent} messages");
+        assert!(sent < f64::from(KEYS), "{what}");
+    };
+    let keys: Vec<String> = (0..KEYS).map(|number| format!("k{number}")).collect();
+
+    // Of two values for one key, the later one stays.
+    let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {key}")).collect();
+    assert_eq!(
+        redis.ask(&format!("MSET k0 first {}", pairs.join(" "))),
+        "+OK"
+    );
+    count_messages("MSET");
+    assert_eq!(redis.ask(&format!("MGET {}", keys.join(" "))), json!(keys));
+    count_messages("MGET");
+
+    let put = |key| json!({ "op": "put", "bucket": "default", "key": key, "value": "v" });
+    let batch = json!({ "operations": keys.iter().map(put).collect::<Value>() });
+    let answer = web.post("/kv/_batch", batch.to_string().as_bytes()).json();
+    assert!((0..keys.len()).all(|at| answer["results"][at]["status"] == 200));
+    count_messages("HTTP");
+}
+
+#[test]
+fn many_keys_wait_for_memory_longer_than_a_single_one() {
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create redis-1 --sorted"));
+    let web = HttpClient::of(&dev, 1);
+    let mut redis = Redis::ready(&dev, 1);
+    assert_eq!(redis.ask("SELECT 1"), "+OK");
+    let path = "/kv/default/large?timeout=1m";
+    assert_eq!(web.put(path, &vec![b'x'; 1_000_000], &[]).status, 200);
+    let reads = web.head("GET", path, &[], None).repeat(20);
+    let mut unread = Vec::new();
+    let mut is_refused = || {
+        for _ in 0..4 {
+            let mut stream = web.connect();
+            stream.write_all(reads.as_bytes()).unwrap();
+            unread.push(stream);
+        }
+        web.get(path, &[]).status == 503
+    };
+    wait_until("unread answers fill the memory", &mut is_refused);
+    let members: Vec<String> = (0..KEYS).map(|number| number.to_string()).collect();
+    redis.send(&format!("SADD set {}", members.join(" ")));
+    for _ in 0..2 {
+        wait_until("a later read has waited in vain", &mut is_refused);
+    }
+    drop(unread);
+    assert_eq!(redis.read(), KEYS);
+}

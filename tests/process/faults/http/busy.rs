@@ -1,0 +1,120 @@
+//! Clients that keep connections open, stop within a request, or close before the answer.
+
+use std::{io::Write as _, net::TcpStream};
+
+use quorate_harness::{Dev, http::HttpClient, wait_until};
+
+use super::capacity::{CONNECTIONS_MAX, assert_refused, with_few_files};
+
+/// Starts a put whose body never ends. An empty `length` selects chunked encoding.
+fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
+    let path = format!("/kv/default/u{number}");
+    let head = web.head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
+    let head = match length {
+        "" => head + "1\r\nx\r\n",
+        _ => head.replace(
+            "Transfer-Encoding: chunked",
+            &format!("Content-Length: {length}"),
+        ),
+    };
+    let mut stream = web.connect();
+    stream.write_all(head.as_bytes()).unwrap();
+    stream
+}
+
+#[test]
+fn unfinished_uploads_hold_up_nobody() {
+    let dev = with_few_files();
+    let web = HttpClient::of(&dev, 1);
+    let many = |count: usize, length: &str| -> Vec<TcpStream> {
+        (0..count)
+            .map(|number| unfinished(&web, number, length))
+            .collect()
+    };
+    let streamed = many(40, "");
+    let announced = many(40, "4194304");
+    let put = web.put("/kv/default/k", b"v", &[]);
+    assert_eq!(put.status, 200, "{put:?}");
+
+    // With all connections in use, monitoring still works, and data requests get an error.
+    let mut rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
+    let refused = wait_until("all connections are busy", || {
+        // The connection of the last request may have counted for a moment after its answer.
+        rest.extend(many(1, ""));
+        Some(web.get("/kv/default/k", &[])).filter(|answer| answer.status != 200)
+    });
+    assert_refused(&refused, "http_connections");
+    assert_eq!(web.get("/health/ready", &[]).status, 200);
+    let samples = web.metrics();
+    assert!(1.0 <= samples["quorate_refusals_total{limit=\"http_connections\"}"]);
+    drop(rest);
+}
+
+#[test]
+fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
+    let kept = other.put("/kv/default/kept", b"v", &[]);
+    let seen = kept.header("x-quorate-context").unwrap();
+    dev.node("pause", 1);
+    // The request and the end of the connection reach the node at the same time.
+    let leave = |method: &str, path: &str, headers: &[(&str, &str)], body: &str| {
+        let head = web.head(method, path, headers, None);
+        let mut stream = web.connect();
+        stream.write_all((head + body).as_bytes()).unwrap();
+    };
+    let batch = r#"{"operations":[{"op":"put","bucket":"default","key":"b","value":"v"}]}"#;
+    let length = batch.len().to_string();
+    for _ in 0..10 {
+        leave("PUT", "/kv/default/p", &[("Content-Length", "1")], "x");
+        let chunked = [("Transfer-Encoding", "chunked")];
+        leave("PUT", "/kv/default/c", &chunked, "1\r\nx\r\n0\r\n\r\n");
+        leave(
+            "DELETE",
+            "/kv/default/kept",
+            &[("X-Quorate-Context", seen)],
+            "",
+        );
+        leave("POST", "/kv/_batch", &[("Content-Length", &length)], batch);
+    }
+    dev.node("resume", 1);
+    // The node serves connections in order of arrival, so after this put it has handled the abandoned
+    // requests.
+    assert_eq!(web.put("/kv/default/after", b"v", &[]).status, 200);
+    for (key, status) in [
+        ("p", 404),
+        ("c", 404),
+        ("b", 404),
+        ("kept", 200),
+        ("after", 200),
+    ] {
+        let answer = other.get(&format!("/kv/default/{key}?r=3"), &[]);
+        assert_eq!(answer.status, status, "{key}");
+    }
+}
+
+#[test]
+fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    for number in [2, 3] {
+        dev.node("pause", number);
+    }
+    let mut stream = web.connect();
+    let head = web.head("GET", "/kv/default/k?r=3&timeout=1h", &[], None);
+    stream.write_all(head.as_bytes()).unwrap();
+    let until = |series: &str| {
+        wait_until(&format!("{series} rises"), || {
+            web.metrics().get(series).is_some_and(|value| *value >= 1.0)
+        });
+    };
+    until("quorate_requests_inflight");
+    drop(stream);
+    until("quorate_requests_total{op=\"get\",outcome=\"cancelled\"}");
+    let failed = "quorate_requests_total{op=\"get\",outcome=\"unavailable\"}";
+    assert!(web.metrics()[failed] < 1.0);
+    for number in [2, 3] {
+        dev.node("resume", number);
+    }
+}

@@ -1,0 +1,248 @@
+//! A plain HTTP client that shows exactly what the node sent.
+
+use std::{
+    collections::BTreeMap,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+};
+
+use serde_json::Value;
+
+use crate::{Dev, WAIT_MAX};
+
+/// The HTTP interface of one node, and the client's token.
+pub struct HttpClient {
+    address: String,
+    /// The bearer token. If it is empty, requests have no `Authorization` header.
+    pub token: String,
+}
+
+/// An HTTP response.
+#[derive(Debug)]
+pub struct HttpResponse {
+    /// The status code.
+    pub status: u16,
+    headers: BTreeMap<String, String>,
+    /// The body, as the node sent it.
+    pub body: Vec<u8>,
+}
+
+impl HttpResponse {
+    /// Returns a header, whose name must be given in lower case.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).map(String::as_str)
+    }
+
+    /// Parses the body as JSON.
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no json: {self:?}"))
+    }
+
+    /// Returns the error code in the body.
+    pub fn code(&self) -> String {
+        self.json()["error"]["code"].as_str().unwrap().to_owned()
+    }
+}
+
+impl HttpClient {
+    /// Returns a client of this node, with the admin token.
+    pub fn of(dev: &Dev, number: u16) -> Self {
+        Self {
+            address: dev.ports.http(number).to_string(),
+            token: dev.token(),
+        }
+    }
+
+    /// Returns a client of the same node with another token.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        Self {
+            address: self.address.clone(),
+            token: token.to_owned(),
+        }
+    }
+
+    /// Returns an unauthenticated client of the same node.
+    #[must_use]
+    pub fn without_token(&self) -> Self {
+        self.with_token("")
+    }
+
+    /// Sends a `GET` request.
+    pub fn get(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+        self.ask("GET", path, headers, b"")
+    }
+
+    /// Sends a `PUT` request.
+    pub fn put(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> HttpResponse {
+        self.ask("PUT", path, headers, body)
+    }
+
+    /// Sends a `POST` request.
+    pub fn post(&self, path: &str, body: &[u8]) -> HttpResponse {
+        self.ask("POST", path, &[], body)
+    }
+
+    /// Returns the result of an operation that is alone in its batch.
+    pub fn in_batch(&self, operation: &Value) -> Value {
+        let body = format!(r#"{{"operations": [{operation}]}}"#);
+        self.post("/kv/_batch", body.as_bytes()).json()["results"][0].take()
+    }
+
+    /// Sends a `DELETE` request.
+    pub fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+        self.ask("DELETE", path, headers, b"")
+    }
+
+    /// Sends a request on a new connection, and reads the response.
+    pub fn ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> HttpResponse {
+        let mut bytes = self
+            .head(method, path, headers, Some(body.len()))
+            .into_bytes();
+        bytes.extend(body);
+        self.raw(&bytes)
+    }
+
+    /// Returns the request line and headers. With a `length`, they ask the node to close the connection.
+    pub fn head(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        length: Option<usize>,
+    ) -> String {
+        let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n", self.address);
+        if !self.token.is_empty() {
+            head = head + "Authorization: Bearer " + &self.token + "\r\n";
+        }
+        for (name, value) in headers {
+            head = head + name + ": " + value + "\r\n";
+        }
+        match length {
+            Some(length) => {
+                head + &format!("Content-Length: {length}\r\nConnection: close\r\n\r\n")
+            }
+            None => head + "\r\n",
+        }
+    }
+
+    /// Opens a connection.
+    pub fn connect(&self) -> TcpStream {
+        let stream = TcpStream::connect(&self.address).unwrap();
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
+        stream
+    }
+
+    /// Sends these bytes unchanged. The node may close the connection before it has read them all.
+    pub fn raw(&self, bytes: &[u8]) -> HttpResponse {
+        let stream = self.connect();
+        let mut sending = stream.try_clone().unwrap();
+        let bytes = bytes.to_vec();
+        let sent = std::thread::spawn(move || drop(sending.write_all(&bytes)));
+        let mut reader = BufReader::new(stream);
+        let answer = read_response(&mut reader);
+        drop(reader);
+        sent.join().unwrap();
+        answer
+    }
+
+    /// Opens the stream of server-sent events, which begins by replaying earlier events.
+    pub fn events(&self) -> EventStream {
+        let mut stream = self.connect();
+        let head_bytes = self.head("GET", "/events", &[], None);
+        stream.write_all(head_bytes.as_bytes()).unwrap();
+        let mut reader = BufReader::new(stream);
+        let answer = head(&mut reader);
+        assert_eq!(answer.status, 200);
+        assert_eq!(answer.header("content-type"), Some("text/event-stream"));
+        EventStream(reader)
+    }
+
+    /// Returns all samples of `/metrics`, keyed by name and labels.
+    pub fn metrics(&self) -> BTreeMap<String, f64> {
+        let answer = self.get("/metrics", &[]);
+        let text = String::from_utf8(answer.body).unwrap();
+        assert!(text.ends_with("# EOF\n"), "OpenMetrics ends so");
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        let samples = lines.map(|line| {
+            let (name, value) = line.rsplit_once(' ').unwrap();
+            (name.to_owned(), value.parse().unwrap())
+        });
+        samples.collect()
+    }
+}
+
+/// An open stream of events.
+pub struct EventStream(BufReader<TcpStream>);
+
+impl EventStream {
+    /// Waits for the first event that matches.
+    pub fn until(&mut self, is_it: impl Fn(&Value) -> bool) -> Value {
+        loop {
+            let mut line = String::new();
+            assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the stream ended");
+            // Lines without `data:` are the framing of HTTP chunks.
+            if let Some(data) = line.strip_prefix("data: ") {
+                let event: Value = serde_json::from_str(data).unwrap();
+                if is_it(&event) {
+                    return event;
+                }
+            }
+        }
+    }
+}
+
+/// Reads the next response of a connection.
+pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
+    let mut answer = head(reader);
+    let length = answer
+        .header("content-length")
+        .map(|text| text.parse().unwrap());
+    match length {
+        Some(length) => {
+            answer.body.resize(length, 0);
+            reader.read_exact(&mut answer.body).unwrap();
+        }
+        None if matches!(answer.status, 204 | 304) => {}
+        None => panic!("an answer without a length: {answer:?}"),
+    }
+    answer
+}
+
+fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
+    let mut line = || {
+        let mut line = String::new();
+        reader.read_line(&mut line).unwrap();
+        line.trim_end().to_owned()
+    };
+    let first = line();
+    let status = first
+        .split(' ')
+        .nth(1)
+        .and_then(|status| status.parse().ok());
+    let status = status.unwrap_or_else(|| panic!("not an answer: {first:?}"));
+    let mut headers = BTreeMap::new();
+    loop {
+        let header = line();
+        let Some((name, value)) = header.split_once(": ") else {
+            break;
+        };
+        headers.insert(name.to_ascii_lowercase(), value.to_owned());
+    }
+    HttpResponse {
+        status,
+        headers,
+        body: Vec::new(),
+    }
+}
+
+/// Returns the metrics of a node.
+pub fn metrics(dev: &Dev, number: u16) -> String {
+    String::from_utf8(HttpClient::of(dev, number).get("/metrics", &[]).body).unwrap()
+}
