@@ -128,7 +128,7 @@ pub struct World {
     pub collected_at: u64,
     /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
     /// come back.
-    pub dead_vectors: BTreeMap<u32, quorate_core::model::versions::Clock>,
+    pub dead_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub displaced: BTreeSet<usize>,
@@ -137,7 +137,7 @@ pub struct World {
     pub touched: BTreeSet<usize>,
     /// For each key: the merged vector clocks of its garbage-collected states. All replicas had held these
     /// states.
-    pub collected_vectors: BTreeMap<u32, quorate_core::model::versions::Clock>,
+    pub collected_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,

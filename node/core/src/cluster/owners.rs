@@ -153,7 +153,7 @@ impl Cluster {
                 ..RecordKey::first(token)
             };
             let is_met = |quorum: Quorum| {
-                let fallbacks = || self.fallbacks_in_reach(&record_key, quorum.owners());
+                let fallbacks = || self.reachable_fallbacks(&record_key, quorum.owners());
                 quorum.is_met(&usable)
                     || bucket.info.sloppy
                         && quorum.is_met_with(&usable, SloppyFallbacks::Spare(&fallbacks()))
@@ -254,7 +254,7 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks that this node reaches, in the sites of these owners.
-    pub(crate) fn fallbacks_in_reach(
+    pub(crate) fn reachable_fallbacks(
         &self,
         record_key: &RecordKey,
         owners: &[NodeId],

@@ -69,7 +69,7 @@ impl<'de> Deserialize<'de> for VersionVector {
         let mut reader = Reader::new(Deserialize::deserialize(deserializer)?);
         let vector = reader.version_vector();
         let vector = vector.and_then(|vector| reader.expect_end().map(|()| vector));
-        clock.map_err(|Malformed| D::Error::custom("a malformed clock"))
+        vector.map_err(|Malformed| D::Error::custom("a malformed clock"))
     }
 }
 
