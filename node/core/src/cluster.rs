@@ -3,13 +3,10 @@
 //! All parts of a node read the facts, and only `node.rs` changes them. Beside them are the
 //! estimates of the clocks and latencies of peers, which `context` and `request` update.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
@@ -83,7 +80,7 @@ pub(crate) struct Cluster {
     /// The grants and revocations of `config`, decoded.
     pub(crate) access: Arc<AccessTable>,
     /// Nodes that have joined the cluster and are not in the ring.
-    pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
+    pub(crate) pending_members: LiteMap<NodeId, PendingMember>,
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
     /// The nodes that may only ask to join; see `admission`.
@@ -136,7 +133,7 @@ impl Cluster {
             ring,
             other,
             catalogue,
-            pending_members: BTreeMap::new(),
+            pending_members: LiteMap::new(),
             staged_joins: BTreeSet::new(),
             barred: BTreeSet::new(),
             addresses: AddressBook::default(),

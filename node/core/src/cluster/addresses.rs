@@ -7,11 +7,9 @@
 //!
 //! Not decided here: which messages are sent.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{MEMBERS_MAX, Member, NodeId};
 
@@ -64,8 +62,8 @@ pub(crate) struct ForgottenNode {
 /// The address book of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
-    moved: BTreeMap<NodeId, AnnouncedAddress>,
-    gone: BTreeMap<NodeId, ForgottenNode>,
+    moved: LiteMap<NodeId, AnnouncedAddress>,
+    gone: LiteMap<NodeId, ForgottenNode>,
     /// This node's own entry, as announced to others.
     own: Option<Member>,
     /// Peers that may not know this node's current address.

@@ -20,8 +20,9 @@
 //! Heartbeats and answers also say where their sender serves HTTP and Redis clients, so that every node can
 //! tell them about the others.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, State};
 use quorate_ring::NodeId;
 
@@ -136,7 +137,7 @@ impl PeerHeartbeats {
 /// The heartbeats to all peers.
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
-    peers: BTreeMap<NodeId, PeerHeartbeats>,
+    peers: LiteMap<NodeId, PeerHeartbeats>,
     /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in an answer
     /// shows how old the heartbeat is, and answers meant for an earlier process are not taken as recent.
     first_id: u64,
@@ -148,21 +149,21 @@ pub(crate) struct Heartbeats {
     /// Where this node serves clients now.
     own_addresses: ClientAddresses,
     /// Where the peers serve clients, according to their latest heartbeat or answer.
-    addresses: BTreeMap<NodeId, ClientAddresses>,
+    addresses: LiteMap<NodeId, ClientAddresses>,
 }
 
 impl Heartbeats {
     /// Begins with all peers within reach. `first_id` must differ in every process.
     pub(crate) const fn new(first_id: u64, now: Instant) -> Self {
         Self {
-            peers: BTreeMap::new(),
+            peers: LiteMap::new(),
             first_id,
             rounds: first_id,
             is_alone: false,
             next_round: now,
             next_timeout: now,
             own_addresses: ClientAddresses::new(),
-            addresses: BTreeMap::new(),
+            addresses: LiteMap::new(),
         }
     }
 
@@ -194,7 +195,7 @@ impl Heartbeats {
 
     /// Gives every peer another heartbeat in the next interval.
     fn ask_everybody(&mut self) {
-        for peer in self.peers.values_mut() {
+        for (_, peer) in &mut self.peers {
             peer.is_due |= peer.is_greeted;
         }
     }
@@ -537,7 +538,7 @@ mod tests {
         let mut test = Test::new();
         let life = (NodeUuid::ANY, 1);
         let gossip = Gossip::new(Config::lan(), node(1), life, peers.clone(), 1, test.now);
-        let mut asked = BTreeMap::<NodeId, usize>::new();
+        let mut asked = LiteMap::<NodeId, usize>::new();
         let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_READ * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
             let now = test.heartbeats.next_timeout();

@@ -19,9 +19,10 @@
 //!
 //! Not decided here: which buckets use stamps, and what happens to a record whose stamp is refused.
 
-use std::{cmp::Ordering, collections::BTreeMap};
+use std::cmp::Ordering;
 
 use bytes::{Bytes, BytesMut};
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit};
 
@@ -105,9 +106,9 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
 #[derive(Debug)]
 pub(crate) struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
-    heard: BTreeMap<NodeId, i64>,
+    heard: LiteMap<NodeId, i64>,
     /// When each of them was read, by this node's monotonic clock, in milliseconds.
-    read_at: BTreeMap<NodeId, i64>,
+    read_at: LiteMap<NodeId, i64>,
     /// The values of `heard` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
     /// The other members of the ring.
@@ -172,8 +173,8 @@ fn agreed_offset(offsets: &[i64], unheard: usize, now: Moment) -> Option<i64> {
 impl HybridClock {
     pub(crate) fn new() -> Self {
         Self {
-            heard: BTreeMap::new(),
-            read_at: BTreeMap::new(),
+            heard: LiteMap::new(),
+            read_at: LiteMap::new(),
             offsets: Vec::new(),
             members: Vec::new(),
             site: Vec::new(),

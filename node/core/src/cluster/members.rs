@@ -9,8 +9,9 @@
 //! A node outside the ring is forgotten when no node has heard from it for long, or when it is down
 //! and an operator removes it. Members of the ring leave only by agreement.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use litemap::LiteMap;
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
@@ -520,7 +521,7 @@ impl Cluster {
     /// the ring, changed addresses, and nodes that an operator has removed.
     fn member_records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
-        let mut all: BTreeMap<NodeId, MemberRecord> = BTreeMap::new();
+        let mut all: LiteMap<NodeId, MemberRecord> = LiteMap::new();
         for gone in self.addresses.removed_nodes() {
             let record = MemberRecord {
                 version: gone.version,
@@ -563,7 +564,7 @@ impl Cluster {
                 all.insert(node, record);
             }
         }
-        all.into_values().collect()
+        all.into_iter().map(|(_, record)| record).collect()
     }
 }
 

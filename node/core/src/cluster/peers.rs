@@ -11,8 +11,9 @@
 //! of reads is slower (Robbins and Monro, 1951). That needs no stored samples, and no exact
 //! duration of slow reads, which is unknown if nobody waited for the answer.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
@@ -43,14 +44,14 @@ struct Probe {
 /// Latencies of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    latency: BTreeMap<NodeId, RoundTrip>,
+    latency: LiteMap<NodeId, RoundTrip>,
     /// For each peer, the time within which it answers nearly all reads, in nanoseconds.
-    usual: BTreeMap<NodeId, u64>,
+    usual: LiteMap<NodeId, u64>,
     /// When each peer was last sent a request whose answer is timed.
-    asked: BTreeMap<NodeId, Instant>,
+    asked: LiteMap<NodeId, Instant>,
     /// When the request was sent whose reply gave each peer's latest sample.
-    sampled: BTreeMap<NodeId, Instant>,
-    probes: BTreeMap<NodeId, Probe>,
+    sampled: LiteMap<NodeId, Instant>,
+    probes: LiteMap<NodeId, Probe>,
     /// How many reads may be hedged.
     pub(crate) hedging: Hedging,
 }

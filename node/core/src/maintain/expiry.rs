@@ -19,11 +19,12 @@ mod cursor;
 mod rules;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     time::Duration,
 };
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_wire::Limit;
 
@@ -106,7 +107,7 @@ pub(crate) struct Expiry {
     /// In the order of [`Kind::ALL`].
     cursors: [Cursor; 3],
     /// When each task may take its next step.
-    schedule: BTreeMap<Task, Instant>,
+    schedule: LiteMap<Task, Instant>,
     step: Option<Step>,
     build: Build,
     sweep: Option<Sweep>,
@@ -266,7 +267,9 @@ impl Expiry {
     /// interval, so that an operator can start it.
     pub(crate) fn on_scrub_ended(&mut self, now: Instant) {
         self.must_sweep = true;
-        self.schedule.values_mut().for_each(|at| *at = now.min(*at));
+        for (_, at) in &mut self.schedule {
+            *at = now.min(*at);
+        }
     }
 
     /// Handles the result of a job for the row at `position` in the step.

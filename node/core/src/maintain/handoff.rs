@@ -15,9 +15,10 @@ pub(crate) mod receive;
 mod tests;
 pub(crate) mod window;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
@@ -223,7 +224,7 @@ impl HandoffOp {
     }
 
     fn send(&mut self, cx: &mut Cx<'_>) {
-        let mut pages: BTreeMap<NodeId, Vec<HandoffRecord>> = BTreeMap::new();
+        let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter_mut().filter(|copy| copy.fate.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.versions == VersionSet::new();

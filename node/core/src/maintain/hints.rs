@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
@@ -107,7 +108,7 @@ pub(crate) struct Hints {
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
     next: Bytes,
-    destinations: BTreeMap<NodeId, Destination>,
+    destinations: LiteMap<NodeId, Destination>,
     pages: BTreeMap<OpHandle, NodeId>,
     /// The replica that has got the last page.
     last_owner: Option<NodeId>,
@@ -121,7 +122,7 @@ impl Hints {
         Self {
             is_scanning: false,
             next: Bytes::from_static(&[0]),
-            destinations: BTreeMap::new(),
+            destinations: LiteMap::new(),
             pages: BTreeMap::new(),
             last_owner: None,
             paused_until: now,

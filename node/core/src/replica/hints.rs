@@ -10,6 +10,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
@@ -45,7 +46,7 @@ pub(super) struct HintBacklog {
 /// The index of stored hints.
 #[derive(Debug)]
 pub(crate) struct HintIndex {
-    pub(super) owners: BTreeMap<NodeId, HintBacklog>,
+    pub(super) owners: LiteMap<NodeId, HintBacklog>,
     bytes: usize,
     /// Total bytes of the hint writes that the store has not completed.
     in_flight: usize,
@@ -76,7 +77,7 @@ pub(super) fn sync_marker() -> Write {
 impl HintIndex {
     pub(super) const fn new(limits: &Limits) -> Self {
         Self {
-            owners: BTreeMap::new(),
+            owners: LiteMap::new(),
             bytes: 0,
             in_flight: 0,
             bytes_max: limits.hint_bytes_max,

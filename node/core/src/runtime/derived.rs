@@ -16,8 +16,9 @@
 //! To add a table, implement the trait, give it a [`Table`], and list it in `Parts::derived`.
 //! `derived/tests.rs` has a small example.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{fmt, time::Duration};
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use smallvec::SmallVec;
 
@@ -104,7 +105,7 @@ impl MaintenanceTask {
 
 /// The task of each table, by the table's position in their list. An idle table has none.
 #[derive(Debug, Default)]
-pub(crate) struct MaintenanceSchedule(BTreeMap<usize, MaintenanceTask>);
+pub(crate) struct MaintenanceSchedule(LiteMap<usize, MaintenanceTask>);
 
 impl MaintenanceSchedule {
     /// When [`DerivedTables::on_timeout`] should be called next.

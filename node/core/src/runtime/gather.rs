@@ -8,8 +8,9 @@
 //! A request is sent again when the timer is due, and at once if it was refused for a stale ring epoch.
 //! Restarting or dropping a `Gather` cancels its requests. The nodes are not told, and may still serve them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
@@ -43,7 +44,7 @@ enum Progress<C, A> {
 #[derive(Debug)]
 pub(crate) struct Gather<C: Call, A = <C as Call>::Reply> {
     id: RpcId,
-    nodes: BTreeMap<NodeId, Progress<C, A>>,
+    nodes: LiteMap<NodeId, Progress<C, A>>,
     timer: Option<Resend>,
 }
 
@@ -52,7 +53,7 @@ impl<C: Call, A> Gather<C, A> {
     pub(crate) const fn new(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id(),
-            nodes: BTreeMap::new(),
+            nodes: LiteMap::new(),
             timer: None,
         }
     }
@@ -245,7 +246,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Ends the round, and returns its answers. The id stays until the next [`restart`](Self::restart).
-    pub(crate) fn take_answers(&mut self) -> BTreeMap<NodeId, A> {
+    pub(crate) fn take_answers(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();
         let answers = nodes.filter_map(|(node, progress)| match progress {

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
@@ -61,7 +62,7 @@ pub(crate) struct Operations {
     by_timeout: Index<Instant>,
     by_request: Index<RequestId>,
     /// The order of the types differs between builds, and must not reach an output.
-    by_kind: BTreeMap<TypeId, Index<Slots>>,
+    by_kind: LiteMap<TypeId, Index<Slots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
     forwarded: usize,

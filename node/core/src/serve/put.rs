@@ -31,13 +31,10 @@ pub(crate) mod forward;
 mod replicate;
 pub(crate) mod timing;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
@@ -139,13 +136,13 @@ pub(crate) struct WriteOp {
     has_read: bool,
     /// How much the write has changed, if its mode counts that.
     changes: Option<i64>,
-    waiting: BTreeMap<NodeId, PendingCopy>,
+    waiting: LiteMap<NodeId, PendingCopy>,
     /// The owners that have acknowledged the record.
     stored: BTreeSet<NodeId>,
     /// The owners and fallbacks that have synced it to disk.
     durable: BTreeSet<NodeId>,
     /// The fallbacks that were asked, each with the replica it replaces.
-    fallbacks: BTreeMap<NodeId, NodeId>,
+    fallbacks: LiteMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
     /// The id of the requests to the replicas. It changes when the ring changes or a fallback is reused, so
@@ -179,8 +176,8 @@ impl WriteOp {
             .joint_quorum(&write.record_key, write.threshold, scope);
         fallback::check_quorum_reachable(cx, &write, &quorum)?;
         let fallbacks = match role {
-            CoordinatorRole::Owner => BTreeMap::new(),
-            CoordinatorRole::FallbackFor(owner) => BTreeMap::from([(cx.cluster.me, owner)]),
+            CoordinatorRole::Owner => LiteMap::new(),
+            CoordinatorRole::FallbackFor(owner) => LiteMap::from_iter([(cx.cluster.me, owner)]),
         };
         Ok(Self {
             handle,
@@ -193,7 +190,7 @@ impl WriteOp {
             phase: WritePhase::Minting(deadline),
             has_read: false,
             changes: None,
-            waiting: BTreeMap::new(),
+            waiting: LiteMap::new(),
             stored: BTreeSet::new(),
             durable: BTreeSet::new(),
             fallbacks,

@@ -3,9 +3,8 @@
 //! The token space has 256 slots, one for each first byte of the token. Slots do not depend on the ring's
 //! partitions, so a ring change leaves them as they are, and all GC epochs fit into one small record.
 
-use std::collections::BTreeMap;
-
 use bytes::{BufMut as _, Bytes};
+use litemap::LiteMap;
 use quorate_ring::{BadRing, RingEpoch};
 
 use crate::{
@@ -40,7 +39,7 @@ pub(crate) struct GcEpochs {
     away: u64,
     /// The slots in which tombstones were collected since this node left the ring, each with the GC epoch
     /// that another node reported. Other nodes refuse this node's old records in these slots.
-    refused: BTreeMap<u8, GcEpoch>,
+    refused: LiteMap<u8, GcEpoch>,
 }
 
 impl Default for GcEpochs {
@@ -49,7 +48,7 @@ impl Default for GcEpochs {
             values: vec![GcEpoch::ZERO; SLOTS],
             planned: vec![GcEpoch::ZERO; SLOTS],
             away: 0,
-            refused: BTreeMap::new(),
+            refused: LiteMap::new(),
         }
     }
 }
@@ -172,7 +171,7 @@ impl GcEpochs {
             planned: values.clone(),
             values,
             away,
-            refused: BTreeMap::new(),
+            refused: LiteMap::new(),
         })
     }
 }

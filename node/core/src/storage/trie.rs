@@ -12,6 +12,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::Member;
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +41,7 @@ impl Depth {
     /// heaviest. So the node with the largest share decides, which must keep its leaves in memory.
     #[must_use]
     pub fn for_members(members: &[Member], deepens_at: [u32; 2]) -> Self {
-        let mut sites: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
+        let mut sites: LiteMap<&str, (u32, u32)> = LiteMap::new();
         for member in members {
             let (total, heaviest) = sites.entry(&member.site).or_insert((0, 1));
             *total += member.weight;

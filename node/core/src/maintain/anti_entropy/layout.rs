@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{Depth, Span};
@@ -89,10 +90,10 @@ fn spans_by_partner(
     depth: Depth,
     placement: Placement,
     me: NodeId,
-) -> BTreeMap<NodeId, Vec<Span>> {
+) -> LiteMap<NodeId, Vec<Span>> {
     let count = ring.partitions().count();
     let width = u32::from(depth.bits()) - count.trailing_zeros();
-    let mut all: BTreeMap<NodeId, Vec<Span>> = BTreeMap::new();
+    let mut all: LiteMap<NodeId, Vec<Span>> = LiteMap::new();
     for partition in (0..count).map(Partition) {
         let owners = ring.partition_owners(partition, placement);
         if !owners.contains(&me) {

@@ -1,7 +1,8 @@
 //! Reports how far this node has diverged from its peers, and handles repair requests from operators.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::SiteLag;
@@ -79,7 +80,7 @@ impl AntiEntropy {
 
     /// Returns how far this node and its partners in each other site may differ.
     pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
-        let mut sites: BTreeMap<&str, Vec<&Pair>> = BTreeMap::new();
+        let mut sites: LiteMap<&str, Vec<&Pair>> = LiteMap::new();
         for ((peer, _), pair) in self
             .pairs
             .iter()

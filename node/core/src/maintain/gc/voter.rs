@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use litemap::LiteMap;
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::Limit;
 
@@ -62,9 +63,9 @@ pub(crate) struct GcVoter {
     next: u64,
     /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
     /// value.
-    fenced: BTreeMap<u8, (NodeId, GcEpoch)>,
+    fenced: LiteMap<u8, (NodeId, GcEpoch)>,
     /// For each slot and initiator, the last damage that this node had found at its first vote.
-    voted: BTreeMap<(u8, NodeId), DamageId>,
+    voted: LiteMap<(u8, NodeId), DamageId>,
 }
 
 impl GcVoter {

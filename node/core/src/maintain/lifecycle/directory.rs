@@ -4,12 +4,10 @@
 //! The sibling modules `registration`, `readiness`, `gc_epochs`, `quarantine` and `salvage` act on
 //! this state. A rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::QuarantineReason;
@@ -101,7 +99,7 @@ pub(crate) struct Registration {
     /// Members that have confirmed to this process that its data directory is no copy or rollback.
     pub(crate) heard: BTreeSet<NodeId>,
     /// When members of a large cluster were last asked for that.
-    pub(crate) asked: BTreeMap<NodeId, Instant>,
+    pub(crate) asked: LiteMap<NodeId, Instant>,
     /// Members whose last answer said that their copies count towards read quorums.
     pub(crate) counting: BTreeSet<NodeId>,
     /// True once enough members have confirmed that this node's data directory is no copy or rollback.
@@ -138,7 +136,7 @@ impl Registration {
             versions: (0, 0),
             durable: identity,
             heard: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            asked: LiteMap::new(),
             counting: BTreeSet::new(),
             accepted: false,
             accepted_in_site: false,

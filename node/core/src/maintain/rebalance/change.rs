@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
 use quorate_wire::{RingRequest, Timed};
@@ -65,7 +66,7 @@ pub(crate) struct RingChange {
     pub(super) forced_by: Option<Origin>,
     pub(super) round: u64,
     pub(super) staged: Staged,
-    pub(super) reports: BTreeMap<NodeId, Progress>,
+    pub(super) reports: LiteMap<NodeId, Progress>,
     pub(super) polling: Polling,
     /// The members for which the current or last ring change waits.
     pub(super) participants: BTreeSet<NodeId>,
@@ -128,7 +129,7 @@ impl RingChange {
             forced_by: None,
             round: 0,
             staged,
-            reports: BTreeMap::new(),
+            reports: LiteMap::new(),
             polling: Polling::default(),
             participants: participants(cluster),
             empty_outside: BTreeSet::new(),

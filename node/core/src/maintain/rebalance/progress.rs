@@ -5,8 +5,9 @@
 //!
 //! Not decided here: how a step is agreed on (`voting`), and how data moves (`moving`).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Ring, Voter};
 use xxhash_rust::xxh3::xxh3_64;
@@ -121,7 +122,7 @@ impl RingChange {
     }
 
     /// The progress of each member, this node included, as far as reported in this epoch.
-    pub(crate) fn member_progress(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
+    pub(crate) fn member_progress(&self, cx: &Cx<'_>) -> LiteMap<NodeId, Progress> {
         let mut all = self.reports.clone();
         all.insert(
             cx.cluster.me,

@@ -3,8 +3,9 @@
 //!
 //! These are estimates from the last reports of the nodes. Nothing here decides anything.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
 use quorate_wire::BucketInfo;
 
@@ -24,14 +25,14 @@ pub(super) struct PlanWarnings<'a> {
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
     pub(super) down: BTreeSet<NodeId>,
-    pub(super) reports: &'a BTreeMap<NodeId, Progress>,
+    pub(super) reports: &'a LiteMap<NodeId, Progress>,
     pub(super) name: &'a dyn Fn(NodeId) -> String,
 }
 
 /// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported.
 pub(super) fn replica_bytes(
     plan: &Plan,
-    reports: &BTreeMap<NodeId, Progress>,
+    reports: &LiteMap<NodeId, Progress>,
     holder: NodeId,
 ) -> u64 {
     let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
@@ -138,7 +139,7 @@ impl PlanWarnings<'_> {
             let owners = self.old.partition_owners(Partition(*at), placement);
             owners.iter().all(|owner| self.plan.dead.contains(owner))
         };
-        let mut names: BTreeMap<Placement, Vec<&str>> = BTreeMap::new();
+        let mut names: LiteMap<Placement, Vec<&str>> = LiteMap::new();
         for bucket in self.buckets {
             names
                 .entry(bucket.placement())
@@ -177,7 +178,7 @@ impl PlanWarnings<'_> {
 
     /// Warns about nodes that get more data than they have room for.
     fn disk_space_warnings(&self) -> Vec<String> {
-        let mut gets: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut gets: LiteMap<NodeId, u64> = LiteMap::new();
         for step in &self.plan.moves {
             *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
         }

@@ -7,7 +7,7 @@
 //!
 //! Pages grow while they arrive quickly, and shrink otherwise, so that a narrow link causes no timeouts.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -269,7 +269,7 @@ impl Fetcher {
         self.due = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
         Some(Page {
             rows: page.rows.into_iter(),
-            gc_epochs: BTreeMap::from_iter(gc_epochs),
+            gc_epochs: gc_epochs.into_iter().collect(),
             watch,
             bytes: bytes as u64,
             next,

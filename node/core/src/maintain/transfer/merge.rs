@@ -3,9 +3,10 @@
 //! Each record is an ordinary job of the replica, with all its checks. The jobs of a slice share one write of
 //! the store, and keys that are known absent are not read. Merging a page twice is harmless.
 
-use std::{collections::BTreeMap, vec};
+use std::vec;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 
 use crate::{
@@ -23,7 +24,7 @@ pub(super) struct Page {
     /// The records that the replica has not got yet.
     pub(super) rows: vec::IntoIter<Row>,
     /// The source's GC epochs by slot, from before it read the records.
-    pub(super) gc_epochs: BTreeMap<u8, GcEpoch>,
+    pub(super) gc_epochs: LiteMap<u8, GcEpoch>,
     pub(super) watch: Watch,
     pub(super) bytes: u64,
     /// The store key at which the next page begins; `None` for the last page.

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::JobProgress;
@@ -42,7 +43,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The transfers that a node has planned, at most one plan for each reason.
 #[derive(Debug)]
 pub(crate) struct TransferQueue {
-    plans: BTreeMap<Reason, Plan>,
+    plans: LiteMap<Reason, Plan>,
     running: BTreeMap<OpHandle, Running>,
     /// The checkpoint of an earlier process. A rebuild is planned only some time after the start.
     inherited: Option<Checkpoint>,
@@ -83,7 +84,7 @@ impl TransferQueue {
             plan.restore(cluster, directory, checkpoint);
         }
         Self {
-            plans: BTreeMap::from([(Reason::RingChange, plan)]),
+            plans: LiteMap::from_iter([(Reason::RingChange, plan)]),
             running: BTreeMap::new(),
             inherited,
             pages_since_checkpoint: 0,

@@ -1,7 +1,6 @@
 //! Asks all members for their status, for `cluster status`. The node asks itself like any other.
 
-use std::collections::BTreeMap;
-
+use litemap::LiteMap;
 use quorate_gossip::State;
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
@@ -94,8 +93,9 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
         .values()
         .map(|pending| &pending.member);
     let all = ring.chain(other).chain(waiting);
-    let all: BTreeMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
-    all.into_values()
+    let all: LiteMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    all.values()
+        .copied()
         .map(|member| cluster.with_current_address(member))
         .collect()
 }

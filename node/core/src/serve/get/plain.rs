@@ -21,11 +21,9 @@ mod fallback;
 mod hedge;
 mod repair;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
@@ -92,7 +90,7 @@ enum ReadPhase {
         merged: VersionSet,
         holders: BTreeSet<NodeId>,
         /// Replicas that refused the repair, and why.
-        refusals: BTreeMap<NodeId, String>,
+        refusals: LiteMap<NodeId, String>,
     },
 }
 

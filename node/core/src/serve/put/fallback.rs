@@ -11,9 +11,8 @@
 //! and its fallback together contribute at most one acknowledgement to W. Fallbacks never count towards
 //! the primary write quorum, PW.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit};
 
@@ -46,7 +45,7 @@ pub(super) fn check_quorum_reachable(
     let reaches = |node| cx.cluster.reaches(node);
     // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
     let voters: Nodes = quorum.voters().collect();
-    let mut fallbacks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    let mut fallbacks: LiteMap<&str, Vec<NodeId>> = LiteMap::new();
     if write.sloppy && !quorum.is_met(reaches) {
         for node in cx.cluster.reachable_fallbacks(&write.record_key, &voters) {
             fallbacks
@@ -192,7 +191,7 @@ impl WriteOp {
     /// now an owner itself, or if it may have lost its hints. Also forgets fallbacks that have not
     /// answered yet, so that they are asked again with the new message id.
     pub(super) fn drop_outdated_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
-        let useful = |holder: &NodeId, owner: &mut NodeId| {
+        let useful = |holder: &NodeId, owner: &NodeId| {
             let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);
             let keeps = *holder == cx.cluster.me || has_hint;
             keeps && holders.contains(owner) && !holders.contains(holder)

@@ -9,9 +9,10 @@
 //! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
 //! ring changes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 
 use super::{PendingCopy, WriteOp, WritePhase, fallback};
@@ -42,7 +43,7 @@ impl WriteOp {
             owners = cluster.owners_in_both_rings(&self.write.record_key).into();
         }
         owners.retain(|node| *node != cluster.me && !self.stored.contains(node));
-        let mut remote: BTreeMap<&str, Nodes> = BTreeMap::new();
+        let mut remote: LiteMap<&str, Nodes> = LiteMap::new();
         for node in owners {
             let is_needed = self.quorum.has_voter(node);
             if is_needed {
@@ -63,7 +64,7 @@ impl WriteOp {
                 self.ensure_fallback(cx, node);
             }
         }
-        for owners in remote.into_values() {
+        for (_, owners) in remote {
             self.relay_to_remote_site(cx, owners, delta);
         }
     }

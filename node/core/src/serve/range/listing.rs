@@ -11,9 +11,10 @@
 //! A listing *with values* asks only a quorum: one owner for its records, the others for digests. It merges
 //! nothing. A key has values only if its copies agree; the client reads the others, which repairs them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{Buf as _, Bytes};
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
 use quorate_wire::{ErrorBody, ErrorCode, FoundItem, KeyItem, KeysReply, KeysRequest, Response};
@@ -277,7 +278,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         key: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &BTreeMap<NodeId, RangePage>,
+        pages: &LiteMap<NodeId, RangePage>,
     ) {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let mut merged = VersionSet::default();
@@ -321,7 +322,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         record: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &BTreeMap<NodeId, RangePage>,
+        pages: &LiteMap<NodeId, RangePage>,
     ) {
         let quorum = self.quorum(
             cx,

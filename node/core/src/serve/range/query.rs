@@ -7,9 +7,10 @@
 //! A page ends at its limit, its size, its number of examined rows or its time. It may be empty: only a
 //! missing cursor means the end. A page is no snapshot.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition};
 use quorate_wire::{
@@ -68,7 +69,7 @@ pub(crate) struct QueryOp {
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
     /// Why nodes have refused in this round. They stay pending, and are asked again.
-    refusals: BTreeMap<NodeId, PageRefusal>,
+    refusals: LiteMap<NodeId, PageRefusal>,
     /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
     candidates: VecDeque<Candidate>,
     /// The candidates below this number need no further get.
@@ -86,7 +87,7 @@ pub(crate) struct QueryOp {
     /// The hits in the page, if it is of an index.
     hits: BTreeSet<RecordKey>,
     /// The entries of an index that were found stale, by the node that has sent them.
-    stale: BTreeMap<NodeId, Vec<Bytes>>,
+    stale: LiteMap<NodeId, Vec<Bytes>>,
     /// The instant after which the page is returned even if it is not full.
     soft_deadline: Instant,
     deadline: Instant,
@@ -110,7 +111,7 @@ impl QueryOp {
             plan,
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
-            refusals: BTreeMap::new(),
+            refusals: LiteMap::new(),
             candidates: VecDeque::new(),
             started: 0,
             reads: 0,
@@ -120,7 +121,7 @@ impl QueryOp {
             page_bytes: 0,
             examined_bytes: 0,
             hits: BTreeSet::new(),
-            stale: BTreeMap::new(),
+            stale: LiteMap::new(),
             soft_deadline: now + deadline.since(now) / 4 * 3,
             deadline,
         };

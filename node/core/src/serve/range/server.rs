@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use litemap::LiteMap;
 use quorate_ring::{NodeId, RingEpoch};
 
 use super::{
@@ -36,7 +37,7 @@ pub(crate) struct PageCaller {
 pub(crate) struct PageServer {
     reads: BTreeMap<Ticket, (PageCaller, PageRead)>,
     /// The callers of `reads`.
-    pools: BTreeMap<ReadPool, BTreeSet<PageCaller>>,
+    pools: LiteMap<ReadPool, BTreeSet<PageCaller>>,
 }
 
 impl PageServer {

@@ -20,6 +20,7 @@ mod saved;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
 use self::saved::{BATCH_LEAVES, Saved};
@@ -192,7 +193,7 @@ pub(crate) struct Forest {
     life: (NodeUuid, u64),
     depth: Depth,
     hasher: Hasher,
-    tries: BTreeMap<Placement, Trie>,
+    tries: LiteMap<Placement, Trie>,
     /// The placement (replica count) of each bucket whose records the tries include.
     placements: BTreeMap<BucketId, Placement>,
     /// The dropped buckets that may have records. The tries include those that are in `placements`.
@@ -221,7 +222,7 @@ impl Forest {
             life,
             depth,
             hasher: Hasher::new(secret, me),
-            tries: BTreeMap::new(),
+            tries: LiteMap::new(),
             placements: BTreeMap::new(),
             dropped: BTreeSet::new(),
             unknown_buckets: None,
@@ -642,7 +643,7 @@ impl Forest {
             .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
         let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
         let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
-        let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
+        let mut sums: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
         for (leaf, bucket, hash) in states.chain(passed) {
             if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
                 && hash != 0
@@ -694,7 +695,7 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> Option<String> {
         let mut hasher = Hasher::new(secret, me);
-        let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
+        let mut right: LiteMap<Placement, Trie> = LiteMap::new();
         for (store_key, value) in objects {
             let key = RecordKey::parse(store_key)?;
             let placement = match self.placements.get(&key.bucket) {

@@ -4,9 +4,10 @@
 //! ballots. Then the proposer sends the accepted value of the highest ballot among their answers,
 //! or its own value if there is none. A refusal names the ballot to beat.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 
 use crate::message::paxos::{Ballot, Vote};
@@ -26,7 +27,7 @@ pub(crate) enum ProposerStep {
 
 #[derive(Debug)]
 enum BallotStep {
-    Preparing(BTreeMap<NodeId, Option<(Ballot, Bytes)>>),
+    Preparing(LiteMap<NodeId, Option<(Ballot, Bytes)>>),
     Proposing(Bytes, BTreeSet<NodeId>),
     Over,
 }
@@ -76,7 +77,7 @@ impl Proposer {
     /// Starts the next ballot, above every ballot seen so far.
     pub(crate) fn begin_ballot(&mut self) -> Ballot {
         self.ballot.round = self.ballot.round.max(self.beat) + 1;
-        self.step = BallotStep::Preparing(BTreeMap::new());
+        self.step = BallotStep::Preparing(LiteMap::new());
         self.ballot
     }
 

@@ -10,9 +10,10 @@
 //! A read can also recover the coordinator's own corrupt record, but only if every other replica has
 //! responded since the corruption was detected.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -106,7 +107,7 @@ impl ReadOp {
             self.phase = ReadPhase::Repairing {
                 merged,
                 holders,
-                refusals: BTreeMap::new(),
+                refusals: LiteMap::new(),
             };
             self.retry_at = cx.now.mono + rpc_timeout;
             self.wake = self.retry_at;
@@ -279,7 +280,7 @@ impl ReadOp {
     pub(super) fn repair_timeout_error(
         &self,
         cx: &Cx<'_>,
-        refusals: &BTreeMap<NodeId, String>,
+        refusals: &LiteMap<NodeId, String>,
     ) -> ErrorBody {
         let refused = refusals
             .iter()

@@ -204,7 +204,9 @@ impl Forest {
             .collect();
         for leaf in &leaves {
             outdated.remove(*leaf);
-            self.tries.values_mut().for_each(|trie| trie.set(*leaf, 0));
+            for (_, trie) in &mut self.tries {
+                trie.set(*leaf, 0);
+            }
         }
         leaves
     }
