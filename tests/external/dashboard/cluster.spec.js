@@ -27,7 +27,7 @@ test("the page follows nodes that are killed and restarted", async ({ dev, page,
   await dev.run("dev node kill 2");
   await ui.shows("#notices", "n2 is down");
   await ui.shows("#notices", "requests fail for keys in default");
-  await ui.shows("#notices", "make sure that they are stopped");
+  await ui.shows("#notices", "make sure they are stopped");
   expect(await notices.innerText()).not.toContain("served");
 
   await dev.run("dev node start 2");
@@ -37,8 +37,8 @@ test("the page follows nodes that are killed and restarted", async ({ dev, page,
 
   // When the node that serves the page stops, the page says so and keeps showing the last known state.
   await dev.run("dev node kill 1");
-  await ui.summary("n1 does not answer");
-  await ui.shows("#notices", "What you see is from");
+  await ui.summary("n1 is not responding");
+  await ui.shows("#notices", "Showing data from");
   await ui.counts("#nodes .node", 3);
   await dev.run("dev node start 1");
   await ui.summary("All 3 nodes up");
@@ -104,7 +104,7 @@ test("the page asks for a token, and explains why one is rejected", async ({ dev
   await ui.submit(await dev.createToken("--role read --expires 0s"));
   await ui.shows("#token-why", "expired");
   await ui.submit("quorate1.nonsense");
-  await ui.shows("#token-why", "no token of this");
+  await ui.shows("#token-why", "not valid for this cluster");
   await ui.submit(await dev.createToken("--role read"));
   await ui.summary("All 3 nodes up");
   await expect(page.locator("#sync")).not.toBeEmpty();
@@ -135,7 +135,7 @@ test("only an admin sees slow and large keys, and they are escaped", async ({ de
   await expect(dev.through(1, "get default lost --pr 3 --timeout 2s")).rejects.toThrow();
   await page.goto(dev.dashboard(1));
   await ui.shows("#slow", "lost");
-  await ui.shows("#activity-note", "No answer from n3");
+  await ui.shows("#activity-note", "No response from n3");
   await expect(() => dev.run("put default", "<img src=x>\u{202e}", "larger")).toPass();
   await ui.shows("#top-largest", "<img src=x>\\u{202e}");
   await expect(page.locator("main h2").first()).toHaveId("h-load");

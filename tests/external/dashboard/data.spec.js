@@ -157,6 +157,6 @@ test("a scoped reader sees the cluster, but only its own buckets", async ({ dev,
   await dev.run("access grant ann --read shop");
   await page.goto(dev.dashboard(1, await dev.createToken("--role read --scoped --name ann")));
   await expect(page.locator("#bucket")).toHaveValue("shop");
-  await ui.shows("body", "No change is running");
+  await ui.shows("body", "No ring change is in progress");
   expect(await page.locator("body").textContent()).not.toContain("secret");
 });
