@@ -138,7 +138,11 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
         let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
         let run: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
         if run["series"].as_array().is_none_or(Vec::is_empty) {
-            return Err(wrong("no series of seconds in it".to_owned()));
+            return Err(wrong(
+                "the file has no per-second samples; use a file written by `quorate-bench run \
+                 --json`"
+                    .to_owned(),
+            ));
         }
         Ok(run)
     };
@@ -294,7 +298,8 @@ impl RunComparison {
         text + if self.by_runs {
             "\nmeans of whole runs\n"
         } else {
-            "\nmeans of seconds; two single runs may differ by more than the interval shows\n"
+            "\nmeans of per-second samples; run-to-run variation may be larger than the interval \
+             shows\n"
         }
     }
 

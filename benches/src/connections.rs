@@ -105,7 +105,9 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     sleep(options.duration).await;
     let waiting = usage();
     if let Some(ended) = waiters.try_join_next() {
-        return Err(internal(format!("a waiter has ended: {ended:?}")));
+        return Err(internal(format!(
+            "a long-poll request ended unexpectedly: {ended:?}"
+        )));
     }
     print(format!(
         "{} idle waiters: {:.1} % of a core, against {:.1} % without; {} each",

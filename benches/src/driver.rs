@@ -45,12 +45,20 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
         _key: &str,
         _count: u8,
     ) -> impl Future<Output = Result<Vec<Bytes>, ErrorBody>> + Send {
-        async { Err(unsupported("workload e runs against quorate and etcd")) }
+        async {
+            Err(unsupported(
+                "workload e is supported only for quorate and etcd",
+            ))
+        }
     }
 
     /// Adds one to a counter.
     fn increment(&self, _key: &str) -> impl Future<Output = Result<(), ErrorBody>> + Send {
-        async { Err(unsupported("workload counter runs against quorate")) }
+        async {
+            Err(unsupported(
+                "workload counter is supported only for quorate",
+            ))
+        }
     }
 
     /// Closes the connections.
@@ -134,8 +142,12 @@ impl FromStr for TargetStore {
         }
         let mut waitaof = None;
         for parameter in query.split_terminator('&') {
-            let unknown =
-                || format!("{parameter:?} is neither pid=P,... nor, for redis, waitaof=REPLICAS");
+            let unknown = || {
+                format!(
+                    "invalid parameter {parameter:?}; expected pid=P,... or, for redis, \
+                     waitaof=REPLICAS"
+                )
+            };
             match parameter.split_once('=') {
                 Some(("pid", pids)) => {
                     let pids: Result<_, _> = pids.split_terminator(',').map(str::parse).collect();

@@ -52,24 +52,25 @@ impl FromStr for NodeFault {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = |what: &str| {
             Err(format!(
-                "{what} in {text:?}; a fault reads like \"kill n2 @10s\", with one of {}",
+                "{what} in {text:?}; write a fault like \"kill n2 @10s\", where the action is one \
+                 of {}",
                 ACTIONS.join(", ")
             ))
         };
         let [action, node, at] = text.split_whitespace().collect::<Vec<_>>()[..] else {
-            return wrong("not three words");
+            return wrong("expected three words");
         };
         if !ACTIONS.contains(&action) {
-            return wrong("an unknown action");
+            return wrong("unknown action");
         }
         let number = node
             .strip_prefix('n')
             .and_then(|number| number.parse().ok());
         let Some(node) = number.filter(|number| *number > 0) else {
-            return wrong("no node like n2");
+            return wrong("invalid node name");
         };
         let Some(Ok(at)) = at.strip_prefix('@').map(humantime::parse_duration) else {
-            return wrong("no time like @10s");
+            return wrong("invalid time");
         };
         Ok(Self {
             at,
@@ -131,10 +132,10 @@ mod tests {
             ("kill n2", "three words"),
             ("kill n2 @1s,", "three words"),
             ("burn n2 @1s", "unknown action"),
-            ("kill 2 @1s", "no node"),
-            ("kill n0 @1s", "no node"),
-            ("kill n2 1s", "no time"),
-            ("kill n2 @soon", "no time"),
+            ("kill 2 @1s", "invalid node"),
+            ("kill n0 @1s", "invalid node"),
+            ("kill n2 1s", "invalid time"),
+            ("kill n2 @soon", "invalid time"),
         ] {
             let error = text.parse::<Schedule>().unwrap_err();
             assert!(error.contains(what), "{text:?}: {error}");

@@ -114,8 +114,8 @@ fn profile_path(run: &RunOptions) -> Result<PathBuf, ErrorBody> {
         Some(path) => Ok(path.clone()),
         None if usual.exists() => Ok(usual),
         None => {
-            let message = "no client profile: name one with --profile, or start a cluster here \
-                           with `quorate dev`";
+            let message = "no client profile found: specify one with --profile, or start a local \
+                cluster with `quorate dev`";
             Err(ErrorBody::new(
                 ErrorCode::InvalidArgument,
                 message.to_owned(),
@@ -453,7 +453,8 @@ async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result
     let added = sum_of_counters(shared).await?.saturating_sub(before);
     let [least, most] = shared.ledger.counted();
     terminal::note(&format!(
-        "the counters have grown by {added}; {least} increments were acknowledged, and {} unknown",
+        "the counters have grown by {added}; {least} increments were acknowledged, and {} had an \
+         unknown outcome",
         most - least
     ));
     let duplicated = most < added;

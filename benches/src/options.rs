@@ -9,7 +9,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::{driver::TargetStore, fault::Schedule, units, value::VALUE_BYTES_MIN};
 
-/// Puts load on a cluster, and measures throughput and latency.
+/// Generate load on a cluster, and measure throughput and latency.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-bench", version, max_term_width = 100)]
 pub(crate) struct BenchCli {
@@ -21,33 +21,37 @@ pub(crate) struct BenchCli {
 pub(crate) enum BenchCommand {
     /// Run one workload.
     Run(Box<RunOptions>),
-    /// Show how two runs differ, and whether the difference exceeds chance.
+    /// Compare two runs, and show whether the differences are statistically significant.
     Compare(CompareOptions),
-    /// Start Quorate, etcd and Valkey in turn, put the same load on each, and print one table.
+    /// Start Quorate, etcd and Valkey in turn, run the same workload on each, and print a
+    /// comparison.
     ///
-    /// Needs `etcd` and `valkey-server` in PATH, and `quorate` there or beside this program. Takes about
-    /// five minutes; `--rounds 1` takes one.
+    /// Requires `etcd` and `valkey-server` in PATH, and `quorate` in PATH or in the same directory
+    /// as this program. Takes about five minutes, or one minute with `--rounds 1`.
     Peers(PeersOptions),
-    /// Measure what thousands of HTTP connections and waiters cost a node of `quorate dev`.
+    /// Measure the cost of thousands of HTTP connections and long-poll requests on a `quorate dev`
+    /// node.
     Connections(ConnectionsOptions),
 }
 
 /// The options of `connections`.
 #[derive(Debug, Args)]
 pub(crate) struct ConnectionsOptions {
-    /// The directory of a `quorate dev` that has just started.
+    /// The directory of a freshly started `quorate dev` cluster.
     #[arg(long, default_value = "quorate-dev")]
     pub(crate) dir: PathBuf,
-    /// The HTTP address of its first node.
+    /// The HTTP address of the cluster's first node.
     #[arg(long, default_value = "127.0.0.1:8400")]
     pub(crate) http: String,
-    /// The number of idle connections, and of waiters.
+    /// The number of idle connections, and of long-poll requests (waiters).
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
     pub(crate) connections: u32,
-    /// How long the waiters are measured. Each rate takes a twelfth of this.
+    /// How long to measure the long-poll requests. Each throughput measurement takes a twelfth of
+    /// this time.
     #[arg(long, default_value = "60s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
-    /// Measure instead the rate that is left while the user of this token, with the role write, floods.
+    /// Instead, flood the node using this token, which needs the write role, and measure the
+    /// throughput that remains for another user.
     #[arg(long, value_name = "TOKEN")]
     pub(crate) flood: Option<String>,
 }
@@ -63,9 +67,9 @@ pub(crate) enum OpMix {
     C,
     /// 95 % gets of the newest records, 5 % new records.
     D,
-    /// 95 % reads of 1 to 100 neighbouring records, which count as gets, and 5 % new records.
+    /// 95 % range scans of 1 to 100 records (reported as gets), 5 % new records.
     E,
-    /// Half gets, half gets that are followed by a put of the same record.
+    /// Half gets, half read-modify-write operations.
     F,
     /// Puts only.
     Put,
@@ -116,7 +120,9 @@ impl FromStr for Sizes {
             None => (number(text)?, number(text)?),
         };
         if max < min {
-            return Err(format!("{text:?} ends before it begins"));
+            return Err(format!(
+                "invalid range {text:?}: the minimum is greater than the maximum"
+            ));
         }
         Ok(Self { min, max })
     }
@@ -157,10 +163,12 @@ pub(crate) struct RunOptions {
     /// Number of records; missing ones are written before the measurement starts.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
-    /// Most records that workloads d and e may insert; each takes 8 bytes in this process.
+    /// Maximum number of records that workloads d and e may insert; each uses 8 bytes of the load
+    /// generator's memory.
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) inserts_max: usize,
-    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put draws a size.
+    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
+    /// size.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: Sizes,
     /// Distribution of requests over records; by default latest for workload d and zipf for the others.
@@ -169,8 +177,8 @@ pub(crate) struct RunOptions {
     /// Number of clients; each has at most one operation in progress.
     #[arg(long, default_value_t = 64)]
     pub(crate) clients: usize,
-    /// Start this many operations a second, however slow the answers (open loop); latency counts
-    /// from the scheduled start.
+    /// Start this many operations per second, regardless of response times (open loop). Latency is
+    /// measured from each operation's scheduled start.
     #[arg(long)]
     pub(crate) rate: Option<u64>,
     /// Length of the measurement, for example 30s or 2m.
@@ -179,13 +187,13 @@ pub(crate) struct RunOptions {
     /// How long the same load runs before the measurement starts.
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
     pub(crate) warm_up: Duration,
-    /// Replicas a get waits for; the bucket's r if not given.
+    /// Read quorum; defaults to the bucket's r.
     #[arg(long)]
     pub(crate) r: Option<u8>,
-    /// Durable replicas a put waits for; the bucket's w if not given.
+    /// Write quorum; defaults to the bucket's w.
     #[arg(long)]
     pub(crate) w: Option<u8>,
-    /// In how many sites a write must meet its quorum: a number, or all. One if not given.
+    /// Number of sites that must each reach the write quorum, or `all`. Defaults to 1.
     #[arg(long)]
     pub(crate) sites: Option<quorate_client::Sites>,
     /// Read every record at the end, and count lost, stale, duplicated and resurrected values.
@@ -209,7 +217,7 @@ pub(crate) struct RunOptions {
     /// Where to write the HTML report, one self-contained file.
     #[arg(long)]
     pub(crate) report: Option<PathBuf>,
-    /// Where to write the figures as JSON, `-` for stdout.
+    /// Where to write the results as JSON, `-` for stdout.
     #[arg(long)]
     pub(crate) json: Option<PathBuf>,
 }
@@ -217,10 +225,10 @@ pub(crate) struct RunOptions {
 /// The options of `quorate-bench peers`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
-    /// How often each store is started and measured; the table shows the medians.
+    /// How many times each store is started and measured; the table shows the medians.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
-    /// Length of each measurement; a round has fourteen.
+    /// Duration of each measurement; a round consists of fourteen measurements.
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
     /// How long the same load runs before each measurement.
@@ -232,7 +240,8 @@ pub(crate) struct PeersOptions {
     /// Number of records; they are written before the measurements start.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
-    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put draws a size.
+    /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
+    /// size.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: Sizes,
     /// Stores to leave out, separated by commas.
@@ -312,7 +321,7 @@ pub(crate) struct CompareOptions {
 /// The format of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CompareFormat {
-    /// A table for people.
+    /// A human-readable table.
     Table,
     /// JSON for programs.
     Json,
@@ -322,14 +331,15 @@ impl RunOptions {
     /// Returns the options unchanged, or an error if they are out of range or contradict each other.
     pub(crate) fn checked(self) -> Result<Self, ErrorBody> {
         let needs_records = format!(
-            "each client needs a record: --records is at least {}",
+            "each client needs its own record: --records must be at least {}",
             self.clients
         );
-        let too_small =
-            format!("--value-bytes is at least {VALUE_BYTES_MIN}, to tell values apart");
+        let too_small = format!(
+            "--value-bytes must be at least {VALUE_BYTES_MIN}, so that every value is unique"
+        );
         let late = self.fault.as_ref().and_then(Schedule::last);
         let wrong = [
-            (self.clients == 0, "--clients is at least 1"),
+            (self.clients == 0, "--clients must be at least 1"),
             (
                 self.records < self.clients && self.workload != OpMix::Counter,
                 &*needs_records,
@@ -339,13 +349,16 @@ impl RunOptions {
                     && (self.target != TargetStore::Quorate || !self.also.is_empty()),
                 "workload patch is for quorate only",
             ),
-            (self.records == 0, "--records is at least 1"),
+            (self.records == 0, "--records must be at least 1"),
             (self.value_bytes.min < VALUE_BYTES_MIN, &*too_small),
-            (self.duration.is_zero(), "--duration is above zero"),
-            (self.rate == Some(0), "--rate is above zero"),
+            (
+                self.duration.is_zero(),
+                "--duration must be greater than zero",
+            ),
+            (self.rate == Some(0), "--rate must be greater than zero"),
             (
                 late.is_some_and(|late| late >= self.duration),
-                "--fault goes on after --duration",
+                "every --fault must be scheduled before the end of --duration",
             ),
             (
                 self.fault.is_some() && self.target != TargetStore::Quorate,

@@ -299,7 +299,7 @@ impl RunReport {
                 self.seconds
             ),
             format!(
-                "fdatasync here {} (p50, measured just before)",
+                "fdatasync latency on this machine: {} (p50, measured before the run)",
                 units::latency(micros(self.sync))
             ),
             units::rate(self.rate()),
@@ -307,7 +307,8 @@ impl RunReport {
         ];
         if run.rate.is_some() {
             lines.push(format!(
-                "latency counts from the scheduled start; {} scheduled operations never began{}",
+                "latency is measured from the scheduled start; {} scheduled operations never \
+                 started{}",
                 units::count(self.not_started),
                 if self.is_saturated() {
                     ": SATURATED"

@@ -54,7 +54,10 @@ pub(crate) enum Effect {
 /// Returns the error for a response whose type does not match the request. For a write, this error
 /// means that the outcome is unknown.
 pub(crate) fn unexpected(response: &Response) -> ErrorBody {
-    let message = format!("the node answered with message kind {}", response.kind());
+    let message = format!(
+        "the node responded with unexpected message kind {}",
+        response.kind()
+    );
     ErrorBody::new(ErrorCode::UnknownOutcome, message)
 }
 
@@ -319,7 +322,10 @@ impl Call<'_> {
         // Prefer an error that a node returned to a connection failure: it tells the caller more.
         let last = self.answer.take().or_else(|| self.trouble.take());
         let last = last.unwrap_or_else(|| {
-            ErrorBody::new(ErrorCode::Unavailable, "no node could be asked in time")
+            ErrorBody::new(
+                ErrorCode::Unavailable,
+                "timed out before the request could be sent to any node",
+            )
         });
         if !self.ambiguous || last.code == ErrorCode::UnknownOutcome {
             return last;
@@ -330,7 +336,8 @@ impl Call<'_> {
         ErrorBody {
             code: ErrorCode::UnknownOutcome,
             message: format!(
-                "the write may or may not have been applied: it was sent, and then: {why}"
+                "the write may or may not have been applied: the request failed after it was \
+                 sent: {why}"
             ),
             ..last
         }
@@ -352,14 +359,14 @@ impl Call<'_> {
                 .await
                 .is_err()
         {
-            return AttemptResult::NotSent(format!("{} does not read its requests", link.label()));
+            return AttemptResult::NotSent(format!("{} is not reading requests", link.label()));
         }
         self.tries += 1;
         tracing::trace!(node = link.label(), "asked");
         let started = Instant::now();
         let left = self.deadline.saturating_duration_since(started);
         if left.is_zero() {
-            return AttemptResult::NotSent("no time was left to send the request".to_owned());
+            return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
@@ -367,11 +374,15 @@ impl Call<'_> {
         let waiting = match lane.send(self.request) {
             Ok(waiting) => waiting,
             Err(SendError::Closed) => {
-                return AttemptResult::NotSent(format!("{}: the connection is gone", link.label()));
+                return AttemptResult::NotSent(format!(
+                    "{}: the connection is closed",
+                    link.label()
+                ));
             }
             Err(SendError::Full(limit)) => {
                 let node = link.label();
-                let why = format!("limit {limit} is reached: {node} does not keep up");
+                let why =
+                    format!("limit {limit} is reached: {node} is not keeping up with requests");
                 return AttemptResult::Full(limit, why);
             }
             Err(SendError::Encode(error)) => return AttemptResult::Impossible(error.to_string()),
@@ -412,7 +423,7 @@ impl Call<'_> {
             }
             Ok(Err(why)) => Err(AttemptResult::NotSent(format!("{}: {why}", link.label()))),
             Err(_) => {
-                let why = format!("{}: no connection in time", link.label());
+                let why = format!("{}: timed out connecting", link.label());
                 Err(AttemptResult::NotSent(why))
             }
         }
@@ -447,7 +458,7 @@ impl Call<'_> {
             Ended::This(frame) => (frame, flight),
             Ended::Slow(frame, slow) => (frame, slow),
             Ended::Time if self.deadline <= until => {
-                let why = format!("{} did not answer in time", flight.link.label());
+                let why = format!("{} did not respond in time", flight.link.label());
                 return AttemptResult::Lost(why);
             }
             Ended::Time => {

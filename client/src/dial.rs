@@ -42,8 +42,8 @@ impl Opened {
         self.connection.close(close::SHUTDOWN.into(), b"");
         Err(DialError {
             message: format!(
-                "it is in site {}, and this client uses only site {site:?}: correct site or nodes of \
-                 the profile",
+                "the node is in site {}, but this client uses only site {site:?}: correct site \
+                 or nodes in the profile",
                 self.site()
             ),
             cause: DialCause::OtherSite,
@@ -133,7 +133,9 @@ async fn greet(
             let body: ErrorBody = decode_body(&frame.body).map_err(error)?;
             Err(denied(body))
         }
-        other => Err(error(format!("the node began with message kind {other}"))),
+        other => Err(error(format!(
+            "unexpected message kind {other} in the node's handshake"
+        ))),
     }
 }
 
@@ -147,7 +149,7 @@ async fn first_frame(
         }
         match receive.read_chunk(frame::BODY_BYTES_MAX, true).await {
             Ok(Some(chunk)) => reader.feed(chunk.bytes),
-            Ok(None) => return Err(error("the node ended the conversation")),
+            Ok(None) => return Err(error("the node closed the stream")),
             Err(why) => return Err(error(why)),
         }
     }
@@ -158,19 +160,20 @@ fn explain(why: &ConnectionError) -> DialError {
     let refused = |code: TransportErrorCode| (0x100..0x200).contains(&u64::from(code));
     match why {
         ConnectionError::TransportError(local) if refused(local.code) => denied(format!(
-            "it is no node of our cluster ({}): check nodes, ca and cert of the profile",
+            "the server is not a node of this cluster ({}): check nodes, ca and cert in the \
+             profile",
             local.reason
         )),
         ConnectionError::ConnectionClosed(remote) if refused(remote.error_code) => {
             not_accepted(format!(
-                "it does not accept our certificate ({}): check cert and key of the profile",
+                "the node rejected the client certificate ({}): check cert and key in the profile",
                 String::from_utf8_lossy(&remote.reason).escape_debug()
             ))
         }
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ROLE) =>
         {
-            denied("our certificate's role does not fit: clients need read, write or admin")
+            denied("the certificate has the wrong role: clients need read, write or admin")
         }
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>

@@ -199,7 +199,7 @@ pub enum ConnectError {
     #[error("{0}")]
     Site(String),
     /// A node answered, but did not report its ring.
-    #[error("cannot learn the ring: {0}")]
+    #[error("cannot fetch the ring: {0}")]
     Ring(String),
 }
 

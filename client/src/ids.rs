@@ -189,16 +189,16 @@ impl FromStr for OpId {
 #[non_exhaustive]
 pub enum TextError {
     /// The text is not a listing cursor.
-    #[error("a cursor is text as an earlier page gave it (base64url)")]
+    #[error("invalid cursor: expected the base64url text from an earlier page")]
     Cursor,
     /// The text is not a causal context.
-    #[error("a context is text as an earlier answer gave it (base64url)")]
+    #[error("invalid context: expected the base64url text from an earlier response")]
     Context,
     /// The text is not the saved state of a session.
-    #[error("a session is text as Session::to_text gave it (base64url)")]
+    #[error("invalid session: expected the base64url text from Session::to_text")]
     Session,
     /// The text is not an operation id.
-    #[error("an operation id is a UUID: 32 hex digits")]
+    #[error("an operation id must be a UUID: 32 hex digits")]
     OpId,
 }
 

@@ -268,11 +268,15 @@ impl Lane {
             silence
         };
         if silence >= DEAD {
-            tracing::debug!(node = self.node, ?silence, "the node is silent, closing");
+            tracing::debug!(
+                node = self.node,
+                ?silence,
+                "closing the connection to an unresponsive node"
+            );
             self.close(close::REPLACED);
         } else if let Err(error) = self.send(&Request::Ring) {
             // The probe only has to provoke a QUIC acknowledgement, so ignore its answer and any failure.
-            tracing::trace!(node = self.node, ?error, "cannot ask for a sign of life");
+            tracing::trace!(node = self.node, ?error, "cannot send a liveness probe");
         }
     }
 
@@ -313,7 +317,7 @@ impl Lane {
                     Ok(Some(frame)) => frames.push(frame),
                     Ok(None) => break,
                     Err(error) => {
-                        tracing::warn!(node = self.node, %error, "the node sent no frame");
+                        tracing::warn!(node = self.node, %error, "the node sent an invalid frame");
                         self.close(close::PROTOCOL);
                         return;
                     }
@@ -327,7 +331,7 @@ impl Lane {
                 }
                 Ok(None) => break close::SHUTDOWN,
                 Err(error) => {
-                    tracing::debug!(node = self.node, %error, "the connection is gone");
+                    tracing::debug!(node = self.node, %error, "the connection is closed");
                     break close::SHUTDOWN;
                 }
             }

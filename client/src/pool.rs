@@ -173,8 +173,8 @@ impl Pool {
     async fn check_seeds(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
         let mixed = |seed: &Link| {
             ConnectError::Site(format!(
-                "the nodes of the profile are in several sites: {} is not in {}. List the nodes of one site, \
-                 or set site in the profile; the sites are {}",
+                "the nodes in the profile are in several sites: {} is not in {}. List the nodes \
+                 of one site, or set site in the profile; the sites are {}",
                 seed.label(),
                 self.site(),
                 ring.sites().collect::<Vec<_>>().join(", ")
@@ -240,7 +240,7 @@ impl Pool {
     fn unreachable(&self) -> ConnectError {
         let why = |link: &Arc<Link>| match link.last_error() {
             Some(error) => format!("{}: {error}", link.label()),
-            None => format!("{}: no answer in time", link.label()),
+            None => format!("{}: no response in time", link.label()),
         };
         let tried = self.pinned.iter().chain(&self.seeds);
         ConnectError::Unreachable {
@@ -350,10 +350,10 @@ impl Pool {
             .and_then(|reply| Ring::from_bytes(&reply.ring).map_err(|error| error.to_string()));
         match ring {
             Ok(ring) => {
-                tracing::debug!(node, epoch = %ring.epoch(), "the node tells its ring");
+                tracing::debug!(node, epoch = %ring.epoch(), "received a ring update");
                 self.install(ring);
             }
-            Err(error) => tracing::warn!(node, error, "the node tells a ring that is none"),
+            Err(error) => tracing::warn!(node, error, "the node sent an invalid ring"),
         }
     }
 
@@ -378,7 +378,7 @@ impl Pool {
             .map_err(|error| format!("{error:?}"))?;
         let frame = timeout(RING_LIMIT, waiting.answer())
             .await
-            .map_err(|_| format!("{} does not answer", lane.node()))?
+            .map_err(|_| format!("{} is not responding", lane.node()))?
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
@@ -389,7 +389,10 @@ impl Pool {
             return Err(body.message);
         }
         let kind = response.kind();
-        Err(format!("{} answered with kind {kind}", lane.node()))
+        Err(format!(
+            "{} responded with unexpected message kind {kind}",
+            lane.node()
+        ))
     }
 
     /// Uses `ring` for routing, unless a newer ring is known. Of two rings with the same epoch, the
@@ -509,7 +512,7 @@ fn draw_seed() -> Result<u64, ConnectError> {
 async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
     match pool.fetch_ring(&lane).await {
         Ok(ring) => pool.install(ring),
-        Err(error) => tracing::debug!(node = lane.node(), error, "cannot learn the newer ring"),
+        Err(error) => tracing::debug!(node = lane.node(), error, "cannot fetch the newer ring"),
     }
 }
 

@@ -57,14 +57,14 @@ pub enum ProfileError {
         source: Box<toml::de::Error>,
     },
     /// The profile contains no nodes.
-    #[error("{} names no nodes", path.display())]
+    #[error("{} lists no nodes", path.display())]
     NoNodes {
         /// The file.
         path: PathBuf,
     },
     /// There is no profile in any of the usual places.
     #[error(
-        "no client profile: name one in QUORATE_PROFILE, or put it at one of {}",
+        "no client profile: set QUORATE_PROFILE to its path, or put it at one of {}",
         tried.join(", ")
     )]
     NotFound {

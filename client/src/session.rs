@@ -166,7 +166,8 @@ impl Session {
     ) -> Result<()> {
         let read = self.seen().read(name, sent, context);
         read.map_err(|_| {
-            let message = "what this session wrote is with fallbacks, and no replica has it yet";
+            let message = "a write of this session is stored only as hints on fallback nodes and \
+                 has not reached a replica yet; try again later";
             ErrorBody::new(ErrorCode::Stale, message).into()
         })
     }
@@ -186,7 +187,7 @@ impl Session {
     /// Counts a write to this key as in progress, until the returned guard is dropped.
     pub(crate) fn begin(self, key: BucketKey) -> Result<Writing> {
         let Ok(context) = self.seen().register_write(&key) else {
-            let message = "too many writes of this key are under way in this session";
+            let message = "this session has too many writes to this key in progress";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
         Ok(Writing {

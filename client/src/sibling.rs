@@ -57,7 +57,7 @@ impl Sibling {
         serde_json::from_slice(&self.value).map_err(|error| {
             let name = std::any::type_name::<T>();
             Error::invalid(format!(
-                "the stored value is not the JSON of a {name}: {error}"
+                "the stored JSON cannot be deserialized as {name}: {error}"
             ))
         })
     }

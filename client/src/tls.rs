@@ -91,7 +91,7 @@ pub enum TlsError {
     },
     /// A private key is readable by other users.
     #[error(
-        "{} can be read by others than its owner (mode {mode:03o}): run chmod 600 on it",
+        "{} is accessible to other users (mode {mode:03o}): run chmod 600 on it",
         path.display()
     )]
     KeyIsOpen {
@@ -110,10 +110,10 @@ pub enum TlsError {
     #[error("the certificate authority cannot be used: {0}")]
     Ca(#[from] rustls::server::VerifierBuilderError),
     /// The crypto provider lacks the cipher suite that QUIC starts with.
-    #[error("the crypto provider does not do QUIC: {0}")]
+    #[error("the crypto provider does not support QUIC: {0}")]
     Provider(#[from] NoInitialCipherSuite),
     /// The peer's role does not permit the protocol.
-    #[error("a certificate with role {role} may not speak {}", protocol(*alpn))]
+    #[error("a certificate with role {role} may not use the protocol {}", protocol(*alpn))]
     RoleDoesNotFit {
         /// The role in the peer's certificate.
         role: Role,

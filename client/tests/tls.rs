@@ -92,7 +92,12 @@ async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
                 assert_eq!((identity.role, seen), (role, alpn));
                 assert_eq!(meeting.dialled.unwrap().name, "n1");
             } else {
-                assert!(meeting.accepted.unwrap_err().contains("may not speak"));
+                assert!(
+                    meeting
+                        .accepted
+                        .unwrap_err()
+                        .contains("may not use the protocol")
+                );
                 assert!(meeting.dialled.is_err());
             }
         }

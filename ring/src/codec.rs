@@ -21,10 +21,10 @@ const FORMAT: u16 = 2;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRing {
     /// The bytes are damaged or cut off.
-    #[error("not the bytes of a ring")]
+    #[error("the data is not a valid ring")]
     Damaged,
     /// The bytes have a format version that this release does not read.
-    #[error("ring format {0} is not one that this release reads")]
+    #[error("ring format {0} is not supported by this release")]
     OtherFormat(u16),
     /// The description of a member is invalid.
     #[error(transparent)]

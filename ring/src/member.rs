@@ -32,13 +32,15 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     /// An invalid name, zone or site.
-    #[error("{0:?} is not a name: 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'")]
+    #[error(
+        "{0:?} is not a valid name: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+    )]
     Name(String),
     /// An invalid address.
     #[error("{0:?} is not an address of the form host:port")]
     Address(String),
     /// A weight out of range.
-    #[error("a weight is 1 to {WEIGHT_MAX}, not {0}")]
+    #[error("a weight must be 1 to {WEIGHT_MAX}, not {0}")]
     Weight(u32),
 }
 

@@ -25,7 +25,7 @@ pub enum PlanError {
     #[error("{0:?} is not a member of the ring")]
     NoMember(String),
     /// The node to join is already a member.
-    #[error("{0:?} is a member of the ring already")]
+    #[error("{0:?} is already a member of the ring")]
     Member(String),
     /// One staged change declares the node dead, and another one makes it a member.
     #[error(
@@ -34,7 +34,10 @@ pub enum PlanError {
     )]
     DeadMember(String),
     /// An invalid number of partitions.
-    #[error("{0} partitions are not possible: a power of two from 8 to 65,536, twice or half")]
+    #[error(
+        "cannot change to {0} partitions: the count must be a power of two from 8 to 65,536, \
+             and twice or half the current count"
+    )]
     Partitions(u32),
     /// The changes do not lead to a valid ring.
     #[error(transparent)]
@@ -137,7 +140,9 @@ impl Outcome {
     fn free_id(&self) -> Result<Placement, PlanError> {
         let is_free =
             |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
-        let full = || PlanError::Setting("the ring has no room for another placement".to_owned());
+        let full = || {
+            PlanError::Setting("the ring already has the maximum number of placements".to_owned())
+        };
         Placement::for_rules().find(is_free).ok_or_else(full)
     }
 
@@ -175,7 +180,7 @@ impl Outcome {
             Target::Replicas(_) if self.ring.has_several_sites() => Err(
                 "the ring has several sites, so a bucket needs a placement, not an n".to_owned(),
             ),
-            Target::Replicas(0) => Err("n is at least 1".to_owned()),
+            Target::Replicas(0) => Err("n must be at least 1".to_owned()),
             Target::Replicas(n) => Ok(PlacementRule {
                 name: String::new(),
                 counts: SiteCounts::of(self.ring.home(), *n),
@@ -237,8 +242,8 @@ impl Outcome {
                 .find(|(site, _)| self.ring.table(site).is_none())
             {
                 return Err(PlanError::Setting(format!(
-                    "site {site} would have no member, but bucket {bucket:?} has replicas there. First \
-                     stage a placement without that site, then this again"
+                    "site {site} would have no member, but bucket {bucket:?} has replicas there. \
+                     First stage a placement without that site, then stage this change again"
                 )));
             }
         }

@@ -95,7 +95,8 @@ pub struct SiteCounts(pub(crate) Vec<(String, u8)>);
 /// Why a text is no list of sites with their replicas.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not a list such as eu=3,us=3: up to {SITES_MAX} different sites, each with a number from 1"
+    "{0:?} is not a list such as eu=3,us=3: up to {SITES_MAX} different sites, each with at \
+     least 1 replica"
 )]
 pub struct BadCounts(String);
 

@@ -262,13 +262,14 @@ impl<'a> SiteShare<'a> {
         if count < n {
             warnings.push(format!(
                 "{scope} has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
-                 under-replicated, and quorums count the nodes that there are"
+                 under-replicated, and quorums are limited to the existing nodes"
             ));
         }
         let zones = self.zones().len();
         if zones > 1 && zones < n.min(count) {
             warnings.push(format!(
-                "{zones} zones are fewer than {n} replicas{there}: some zone holds two of a key"
+                "{zones} zones are fewer than {n} replicas{there}: some replicas of a key will \
+                 share a zone"
             ));
         }
         warnings
@@ -403,16 +404,17 @@ fn losses(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
     };
     for name in dead.iter().map(name) {
         warnings.push(format!(
-            "what only {name} holds is lost: writes it alone acknowledged, and those that its \
-             replicas have lost since"
+            "data that only {name} holds is lost: writes that only this node acknowledged, and \
+             writes that the other replicas have since lost"
         ));
     }
     if is_majority(dead, &config.ring) {
         let names: Vec<&str> = dead.iter().map(name).collect();
         warnings.push(format!(
-            "a majority is given up: this needs commit --force. Stop {} first, and keep them \
-             stopped. If they are only cut off, both sides go on as clusters: every lock can have \
-             two holders, and what the other side acknowledges is lost unless its nodes join again",
+            "a majority of the members is being removed as dead: this needs commit --force. Stop \
+             {} first, and keep them stopped. If they are only behind a network partition, both \
+             sides continue as separate clusters: every lock can have two holders, and writes \
+             that the other side acknowledges are lost unless its nodes join again",
             names.join(", ")
         ));
     }

@@ -48,7 +48,7 @@ pub enum RingError {
     #[error("a ring has at most {MEMBERS_MAX} members, not {0}")]
     TooMany(usize),
     /// Two members with the same id: one name twice, or two names whose hashes collide.
-    #[error("two members cannot be told apart: {0:?} and {1:?}")]
+    #[error("two members have the same node id: {0:?} and {1:?}")]
     SameId(String, String),
 }
 

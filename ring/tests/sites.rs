@@ -196,7 +196,7 @@ fn a_bad_placement_is_refused_with_its_reason() {
         ),
         (placement("p", "us=3"), "site us has 2 nodes"),
         (placement("p", "eu=6"), "replicas_max"),
-        (placement("no name", "eu=3"), "is not a name"),
+        (placement("no name", "eu=3"), "is not a valid name"),
         (bucket(Target::Replicas(3)), "not an n"),
         (bucket(Target::Placement("p".to_owned())), "no placement"),
         (

@@ -56,7 +56,12 @@ fn nodes_with_several_threads_lose_nothing() {
             "invalid_argument",
             &["serve", "--config", file.to_str().unwrap()],
         );
-        assert!(refused.json.to_string().contains("threads is 1 to 256"));
+        assert!(
+            refused
+                .json
+                .to_string()
+                .contains("threads must be 1 to 256")
+        );
         start(4).unwrap();
         dev.node("start", number);
     }

@@ -363,7 +363,11 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
     let ended = node.wait_with_output().unwrap();
     let log = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(SIGABRT), "{log}");
-    let parts = ["a bug: the node stops", "an invariant", file!()];
+    let parts = [
+        "internal error: the node is stopping",
+        "an invariant",
+        file!(),
+    ];
     assert!(
         log.lines()
             .any(|line| parts.iter().all(|part| line.contains(part))),

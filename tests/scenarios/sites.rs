@@ -165,7 +165,7 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
     });
     let answer = story.ask(EU, put, 3_000);
     assert!(
-        matches!(&answer, Some(Response::Error(error)) if error.message.ends_with("do without us")),
+        matches!(&answer, Some(Response::Error(error)) if error.message.ends_with("proceed without us")),
         "{answer:?}"
     );
 }

@@ -141,7 +141,7 @@ impl HttpAnswer {
         };
         let length = header("content-length").and_then(|length| length.parse().ok());
         let length: usize =
-            length.ok_or_else(|| io::Error::other("the answer has no content-length"))?;
+            length.ok_or_else(|| io::Error::other("the response has no content-length"))?;
         Ok(bytes[head_bytes..].get(..length).map(|body| Self {
             status: head.code.unwrap_or_default(),
             context: header("x-quorate-context").map(str::to_owned),
@@ -173,7 +173,7 @@ impl HttpAnswer {
     /// Returns the error in the body, or else one that names the status.
     fn error(&self) -> ErrorBody {
         serde_json::from_value(self.json()["error"].take()).unwrap_or_else(|_| {
-            let message = format!("an unexpected answer with the HTTP status {}", self.status);
+            let message = format!("unexpected response with HTTP status {}", self.status);
             ErrorBody::new(ErrorCode::Internal, message)
         })
     }

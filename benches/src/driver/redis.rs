@@ -78,7 +78,7 @@ impl Driver for Redis {
             [other] => {
                 return Err(ErrorBody::new(
                     ErrorCode::Internal,
-                    format!("GET answered {other:?}"),
+                    format!("unexpected response to GET: {other:?}"),
                 ));
             }
         };
@@ -126,7 +126,8 @@ async fn set_and_wait(
     let mut waits = 1;
     while !synced.is_synced_on(replicas) {
         if waits == WAITS_MAX {
-            let message = format!("WAITAOF 1 {replicas} timed out: the write is on too few disks");
+            let message =
+                format!("WAITAOF 1 {replicas} timed out: too few servers have the write on disk");
             return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
         }
         [synced] = call(connection, &wait).await?;
@@ -151,7 +152,7 @@ async fn call<const N: usize>(
             };
             return Err(ErrorBody::new(
                 code,
-                format!("{} answered: {text}", connection.address),
+                format!("{} returned an error: {text}", connection.address),
             ));
         }
     }
@@ -206,7 +207,7 @@ impl RespReply {
             }
             _ => {
                 return Err(io::Error::other(format!(
-                    "{line:?} is not the Redis protocol"
+                    "{line:?} is not a valid Redis response"
                 )));
             }
         })

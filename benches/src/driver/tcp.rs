@@ -91,7 +91,7 @@ impl TcpConnection {
             }
         };
         answer.await.map_err(|error| {
-            let message = format!("no answer from {}: {error}", self.address);
+            let message = format!("no response from {}: {error}", self.address);
             ErrorBody::new(ErrorCode::UnknownOutcome, message)
         })
     }

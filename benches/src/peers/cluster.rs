@@ -57,13 +57,13 @@ pub(super) fn describe(product: Product) -> Result<String, ErrorBody> {
             "3 nodes of `quorate dev`; N = 3, R = W = 2".to_owned(),
         ),
         Product::Etcd => (
-            "Debian's package etcd-server, or etcd of conda-forge",
+            "the package etcd-server from Debian, or etcd from conda-forge",
             "3 members with the default settings; linearizable reads. \
              Ratios are to the faster of its two rows"
                 .to_owned(),
         ),
         Product::Valkey => (
-            "the package valkey-server of Debian or conda-forge",
+            "the package valkey-server from Debian or conda-forge",
             format!(
                 "a primary and 2 replicas with `{}`; `WAITAOF 1 1` after each `SET`",
                 shlex::try_join(VALKEY_SETTINGS).map_err(internal)?
@@ -168,7 +168,7 @@ impl LocalCluster {
         let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         let name = self.contender.product().name();
         Err(internal(format!(
-            "a server of {name} has ended. Its log ends with:\n{tail}"
+            "one of the {name} servers has exited. Its log ends with:\n{tail}"
         )))
     }
 
@@ -289,7 +289,7 @@ impl LocalCluster {
         probe: impl AsyncFn() -> Result<T, ErrorBody>,
     ) -> Result<T, ErrorBody> {
         let deadline = Instant::now() + READY_WITHIN;
-        let mut cause = "no answer".to_owned();
+        let mut cause = "no response".to_owned();
         while Instant::now() < deadline {
             let probed = timeout_at(deadline, probe()).await;
             self.check_alive()?;
@@ -341,7 +341,7 @@ impl Drop for LocalCluster {
         if self.dir().join("client.toml").exists()
             && let Err(error) = output(self.dev().arg("stop"))
         {
-            note(&format!("the nodes may still run: {error}"));
+            note(&format!("the nodes may still be running: {error}"));
         }
     }
 }

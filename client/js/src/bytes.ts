@@ -23,7 +23,7 @@ export function isBytes(given: unknown): given is Bytes {
 export function bytes(given: Bytes): Binary {
   // UTF-8 has no form for half of a surrogate pair, so different strings would get the same bytes.
   if (typeof given === "string" && /\p{Surrogate}/u.test(given)) {
-    throw invalid("a string has half of a surrogate pair; pass bytes instead");
+    throw invalid("a string contains an unpaired surrogate; pass bytes instead");
   }
   if (hasBuffer) return Buffer.from(given);
   return new Utf8Array(typeof given === "string" ? new TextEncoder().encode(given) : given) as Binary;

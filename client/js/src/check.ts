@@ -59,7 +59,7 @@ export const key = sized(1, 4_096);
 export const sort = sized(0, 4_096);
 /** A node would close the connection at a longer one, which could not be told from a lost answer. */
 export const value = sized(0, 4 << 20);
-export const duration = rule<number>("a number of milliseconds from 0", (given) => isBetween(given, 0));
+export const duration = rule<number>("a non-negative number of milliseconds", (given) => isBetween(given, 0));
 export const callback = rule("a function", (given) => typeof given === "function");
 export const addend = rule<number | bigint>(
   "a whole number below 2^53, or a bigint of 64 bits",
@@ -74,7 +74,7 @@ export const patch: Rule<Binary> = (given, name) =>
   value(isBytes(given) ? given : encode(plain(given, name)), name);
 const flag = oneOf(true, false);
 const replicas = optional(whole(0, 255));
-const opaque = text("the string from an earlier answer", /^[!-~]*$/);
+const opaque = text("the string from an earlier response", /^[!-~]*$/);
 const timeout = optional(rule("above 0 ms, and at most a day", (ms) => ms !== 0 && isBetween(ms, 0, DAY)));
 
 /** Returns a checked copy of an object, without its undefined fields. */
@@ -96,7 +96,7 @@ export function options<Options>(last: Last<Options>, rules: Rules<NoInfer<Optio
   return fields(given, rules, "the options");
 }
 
-export const token = text("a token of `quorate tls token`", /^\s*[!-~]+\s*$/);
+export const token = text("a token from `quorate tls token`", /^\s*[!-~]+\s*$/);
 const isPem = (given: unknown) => isBytes(given) && String(bytes(given)).includes("-BEGIN CERTIFICATE-");
 
 export const CLIENT: Rules<T.ClientOptions> = {
@@ -114,7 +114,7 @@ export const CALL: Rules<T.CallOptions> = { timeout, signal };
 
 const sites = optional(rule('a number or "all"', (given) => given === "all" || Number.isInteger(given)));
 const opId = optional(text("the opId of an error", /^(-?[0-9a-f]){32}$/i));
-const contentType = optional(text("up to 255 printable characters of ASCII", /^[ -~]{0,255}$/));
+const contentType = optional(text("up to 255 printable ASCII characters", /^[ -~]{0,255}$/));
 const QUORUM = { ...CALL, sites, w: replicas, pw: replicas, sloppy: optional(flag) };
 const CONDITIONS = { ifMatch: opaque, ifVersion: whole(0) };
 /** The first put of a loop has no context yet. It has seen nothing, so it must not replace a strong key. */

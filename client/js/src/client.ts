@@ -230,7 +230,7 @@ export class Client {
   /** Reads a counter, or a number in a strong key. A missing one is 0. */
   async counter(bucket: string, key: T.Bytes, ...last: Last<T.GetOptions>): Promise<bigint> {
     const text = (await this.get(bucket, key, ...last)).values.join(" ") || "0";
-    if (!/^-?\d+$/.test(text)) throw invalid("the key does not hold one whole number; read it with get");
+    if (!/^-?\d+$/.test(text)) throw invalid("the key does not hold a single integer; read it with get");
     return BigInt(text);
   }
 

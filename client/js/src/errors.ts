@@ -24,7 +24,7 @@ export class UnknownOutcomeError extends QuorateError {
   readonly opId: string | undefined;
 
   constructor(opId: string | undefined, cause: unknown) {
-    const advice = opId ? `repeat it with opId "${opId}"` : "read before you write again";
+    const advice = opId ? `retry it with opId "${opId}"` : "read before you write again";
     const why = cause instanceof Error ? cause.message : String(cause);
     // The last attempt's "nothing was applied" does not hold for the earlier ones.
     const last = why.replace(/(;|, and) (nothing was|was not) applied/g, "");

@@ -68,5 +68,5 @@ export class Listing<T> implements AsyncIterable<T> {
 }
 
 function refuse(surplus: unknown[]): void {
-  if (surplus.length > 0) throw invalid("a limit or cursor is an option of the call that makes the listing");
+  if (surplus.length > 0) throw invalid("pass limit and cursor to the call that creates the listing");
 }

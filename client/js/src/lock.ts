@@ -58,7 +58,7 @@ export class Lease {
       if (lock) return lock;
       // After one lost race, the next read names the holder.
       if (round > 0 && performance.now() > deadline) {
-        throw new UnavailableError("unavailable", "the lock was not taken in time; try again later");
+        throw new UnavailableError("unavailable", "timed out acquiring the lock; try again later");
       }
       await sleep(backoff(round), signals);
     }
@@ -219,7 +219,7 @@ export class Lock {
     if (this.#loss()) throw this.#error;
   }
 
-  #lose(cause: unknown = new Error("the lease is over")): void {
+  #lose(cause: unknown = new Error("the lease has expired")): void {
     if (this.#error) return;
     const message = "the lock may be lost: it was not renewed or released in time, or its key has changed";
     this.#error = new LockLostError("conflict", message, { cause });

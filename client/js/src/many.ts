@@ -84,7 +84,7 @@ function distinct<Entry extends T.GetEntry>(entries: Entry[]): Entry[] {
   const names = new Set<string>();
   for (const [at, { key, sort = "" }] of entries.entries()) {
     names.add(`${toBase64(key)} ${toBase64(sort)}`);
-    if (names.size <= at) throw invalid(`entry ${at} repeats a key, but the writes of a call have no order`);
+    if (names.size <= at) throw invalid(`entry ${at} repeats a key, but the writes of a call are unordered`);
   }
   return entries;
 }

@@ -67,7 +67,7 @@ export class Nodes {
     const usesFetch = options.fetch !== undefined || !IS_NODE;
     const ca = options.ca && String(bytes(options.ca));
     if (ca && (usesFetch || urls.some((url) => url.startsWith("http:")))) {
-      throw invalid("the option ca needs Node.js and addresses with https://, and excludes the option fetch");
+      throw invalid("the ca option needs Node.js and https:// addresses, and cannot be used with fetch");
     }
     this.#options = options;
     this.#site = options.site;
@@ -107,8 +107,8 @@ export class Nodes {
 
   throwIfSitesDiffer(): void {
     if (this.#secondSite === undefined) return;
-    const sites = `the addresses are of the sites ${this.#site} and ${this.#secondSite}`;
-    throw new InvalidError("invalid_argument", `${sites}; give those of one site, or the option site`);
+    const sites = `the addresses span the sites ${this.#site} and ${this.#secondSite}`;
+    throw new InvalidError("invalid_argument", `${sites}; list nodes of one site, or set the site option`);
   }
 
   /** Asks for the site, the time and the nodes, if any is needed. A failure means: try another node. */

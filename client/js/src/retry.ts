@@ -98,7 +98,7 @@ export function refusal(reply: Reply): Failure {
   const failure = status >= 400 ? failureOf(parse(text)?.error) : undefined;
   // Other refusals concern one key or index, and must not stop all calls to the node.
   if (failure) return failure.error.code === "overloaded" ? { ...failure, retryAfter } : failure;
-  const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not an answer of Quorate`;
+  const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not a Quorate response`;
   const error = new BadAnswerError("bad_answer", `${said}; check the address, and any proxy on the way`);
   // With 4xx, a proxy has refused the request. Whatever else it says, it may have passed the request on.
   const doubt = status < 400 || status >= 500;
@@ -124,7 +124,7 @@ export function broken(thrown: unknown, { mayBeSent }: { mayBeSent: boolean }): 
   return { error, doubt: mayBeSent, retry: "always" };
 }
 
-export const silence = (ms: number) => new Error(`no answer in ${Math.round(ms)} ms`);
+export const silence = (ms: number) => new Error(`no response in ${Math.round(ms)} ms`);
 
 /** Returns one error with the last failure of each node. Its kind is that of the most telling one. */
 export function summary(failures: Map<string, Failure>): QuorateError {
@@ -134,7 +134,7 @@ export function summary(failures: Map<string, Failure>): QuorateError {
   const cause = reached.find((error) => error.constructor === UnavailableError) ?? reached[0];
   const each = [...failures].map(([url, failure]) => `\n  ${url}: ${failure.error.message}`).join("");
   if (!cause) {
-    const message = `no node answered; check the addresses, and that the nodes run:${each}`;
+    const message = `no node responded; check the addresses and that the nodes are running:${each}`;
     return new UnavailableError("unavailable", message, { cause: all[0] });
   }
   const Kind = cause.constructor as typeof QuorateError;

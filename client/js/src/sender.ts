@@ -75,7 +75,7 @@ export class Sender {
 
   /** Aborts all calls, except those that give locks back. */
   stop(): void {
-    this.#closed.abort(new InvalidError("closed", "the client is closed; make a new one"));
+    this.#closed.abort(new InvalidError("closed", "the client is closed; create a new one"));
   }
 
   timeout(options: CallOptions): number {

@@ -47,7 +47,13 @@ impl Admin {
         // A second attempt that overtook the first would lose its ticket to it.
         let info = self.change_loads(bucket, begin, Effect::Once).await?;
         let load = info.open_load().cloned();
-        load.ok_or_else(|| ErrorBody::new(ErrorCode::Internal, "the answer names no load").into())
+        load.ok_or_else(|| {
+            ErrorBody::new(
+                ErrorCode::Internal,
+                "the response does not identify the bulk load",
+            )
+            .into()
+        })
     }
 
     /// Lets the lease of a load begin again. All members agree on that, so renew only every few minutes.

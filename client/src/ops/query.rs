@@ -300,8 +300,8 @@ impl Query {
             .any(Bytes::is_empty)
         {
             return Err(Error::invalid(
-                "a prefix or bound of this delete is empty; nothing was applied. To delete without it, \
-                 leave it out",
+                "a prefix or bound of this delete is empty; nothing was applied. To delete \
+                 without that restriction, omit it",
             ));
         }
         let mut count = 0;

@@ -363,8 +363,8 @@ impl<Kind> Write<Kind> {
     pub(crate) async fn reply(mut self) -> Result<(WriteReply, OpId)> {
         if self.is_contradictory {
             return Err(Error::invalid(
-                "a write has only one condition, and if_match already sets its context; nothing was \
-                 applied",
+                "a write can have only one condition, and if_match already sets its context; \
+                 nothing was applied",
             ));
         }
         let session = self.target.session.clone();
@@ -456,8 +456,9 @@ impl<Kind> Write<Kind> {
         }
         if self.request.retry {
             return Err(Error::invalid(
-                "a delete with an operation id may have been applied before, and could now delete a \
-                 newer value; nothing was applied. Read the key, and give every attempt that context",
+                "a delete with an operation id needs a context, because a retry could otherwise \
+                 delete a newer value; nothing was applied. Read the key, and pass the same \
+                 context to every attempt",
             ));
         }
         self.request.context = read.context;

@@ -73,7 +73,7 @@ pub enum IdentityError {
     #[error("the certificate cannot be read")]
     Unreadable,
     /// The certificate contains no `quorate://` URI, or several.
-    #[error("the certificate names {0} identities of the form quorate://, it must be one")]
+    #[error("the certificate must contain exactly one quorate:// identity, but has {0}")]
     NotOne(usize),
     /// The URI is malformed.
     #[error("{0:?} is not of the form quorate://<32 hex digits>/<role>/<name>")]

@@ -33,9 +33,9 @@ enum CertificateRefusal {
     Identity(#[from] IdentityError),
     #[error("the certificate belongs to another cluster")]
     Cluster,
-    #[error("a node was expected, the certificate says {0}")]
+    #[error("expected a node certificate, but its role is {0}")]
     NotANode(Role),
-    #[error("node {expected} was expected, the certificate says {found}")]
+    #[error("expected node {expected}, but the certificate belongs to {found}")]
     Name { expected: String, found: String },
 }
 

@@ -97,7 +97,7 @@ pub(crate) fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
     let source: &dyn SecureRandom = ring::default_provider().secure_random;
     source
         .fill(bytes)
-        .map_err(|_| io::Error::other("the system has no randomness to give"))
+        .map_err(|_| io::Error::other("the system's random number generator is unavailable"))
 }
 
 /// Opens a UDP socket with large buffers. The kernel may grant smaller ones.
@@ -116,7 +116,7 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
         socket.set_send_buffer_size(SOCKET_BUFFER_BYTES),
     ] {
         if let Err(error) = result {
-            tracing::debug!(%error, "the socket keeps its default buffers");
+            tracing::debug!(%error, "cannot resize the socket buffers; using the defaults");
         }
     }
     socket.bind(&address.into())?;

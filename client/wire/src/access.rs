@@ -25,7 +25,7 @@ pub enum CredentialId {
 
 /// A text that is not the id of a credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the id of a token has 16 hex digits, and that of a certificate 32")]
+#[error("expected a token id (16 hex digits) or a certificate id (32 hex digits)")]
 pub struct BadCredentialId;
 
 impl fmt::Display for CredentialId {

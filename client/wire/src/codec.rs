@@ -24,16 +24,16 @@ pub const DEPTH_MAX: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The header names a message kind that this release does not know.
-    #[error("message kind {kind} is not known here")]
+    #[error("unknown message kind {kind}")]
     UnknownKind {
         /// The kind number in the frame header.
         kind: u16,
     },
     /// The body does not match its kind.
-    #[error("the body does not fit its kind: {0}")]
+    #[error("the message body is invalid for its kind: {0}")]
     Body(#[from] BodyError),
     /// There are bytes after the body.
-    #[error("there are bytes after the body")]
+    #[error("trailing bytes after the message body")]
     TrailingBytes,
 }
 

@@ -13,7 +13,10 @@ pub struct ContentType(Arc<String>);
 
 /// The text is no [`ContentType`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a content type has 1 to 255 characters of visible ASCII, with spaces only between them")]
+#[error(
+    "a content type must be 1 to 255 printable ASCII characters, without leading or trailing \
+         spaces"
+)]
 pub struct BadContentType;
 
 impl ContentType {

@@ -43,7 +43,7 @@ impl std::str::FromStr for FeedPart {
         };
         let part = text.split_once('/').and_then(parse);
         part.filter(|part| part.tokens().is_some())
-            .ok_or("a part is written like 1/4, and counts from 1")
+            .ok_or("a feed part must be written like 1/4 (the first of four)")
     }
 }
 

@@ -163,7 +163,7 @@ pub struct Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A frame version that this release does not support.
-    #[error("frame version {version} is not known, {VERSION} was expected")]
+    #[error("unsupported frame version {version}; expected {VERSION}")]
     Version {
         /// The frame version in the header.
         version: u8,

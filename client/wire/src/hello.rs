@@ -49,7 +49,10 @@ pub struct HelloReply {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// The two sides support no common protocol version.
-    #[error("it speaks protocols {min} to {max}, we speak {PROTOCOL_MIN} to {PROTOCOL_MAX}")]
+    #[error(
+        "incompatible protocols: the peer supports versions {min} to {max}, this side \
+             {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+    )]
     Protocol {
         /// The oldest protocol version that the other side supports.
         min: u16,
@@ -57,7 +60,7 @@ pub enum HelloError {
         max: u16,
     },
     /// The other side belongs to another cluster.
-    #[error("it belongs to another cluster")]
+    #[error("the peer belongs to another cluster")]
     Cluster,
 }
 

@@ -16,7 +16,7 @@ pub enum Sites {
 
 /// A text that is neither a number of sites nor `all`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("sites is a number from 1 to 255, or all")]
+#[error("sites must be a number from 1 to 255, or all")]
 pub struct BadSites;
 
 impl FromStr for Sites {

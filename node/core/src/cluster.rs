@@ -356,9 +356,10 @@ impl Cluster {
     pub(crate) fn unreachable_advice(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
         if others.any(|member| self.reaches(member.id)) {
-            "They are down or cut off: start them, or ask another node"
+            "Those nodes are down or behind a network partition: start them, or try another node"
         } else {
-            "This node is alone: it is cut off, or all others are down. Ask another node"
+            "This node is isolated by a network partition, or all other nodes are down. Try \
+             another node"
         }
     }
 
@@ -474,7 +475,7 @@ impl Cluster {
         let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
             format!("; the bucket has no replicas in site {}", self.site())
         } else if let Some(site) = self.unreachable_site(replicas) {
-            format!(", or ask for fewer sites, to do without {site}")
+            format!(", or ask for fewer sites, to proceed without {site}")
         } else if needed > 1 {
             format!(", or ask for fewer with a lower {what}")
         } else {
@@ -489,8 +490,8 @@ impl Cluster {
             needed.to_string()
         };
         let message = format!(
-            "{} reaches {up} of {all} replicas, {needed} needed (out of reach: \
-             {}){outcome}. {}{fewer}",
+            "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {}){outcome}. \
+             {}{fewer}",
             self.name(self.me),
             down.join(", "),
             self.unreachable_advice(),

@@ -259,7 +259,7 @@ impl Node {
     pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
         self.shared.cluster.now = now;
         if !self.view().is_ready() || self.view().is_barred(self.shared.cluster.me) {
-            let message = "this node is not ready itself; ask another one, or again";
+            let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         let welcome = self

@@ -1,4 +1,4 @@
-# Alerts that deserve to wake somebody. What to do is in the chapter on operations, at each metric.
+# Alerts that should page an operator. The documentation on monitoring explains how to respond to each.
 groups:
   - name: quorate
     rules:
@@ -9,25 +9,25 @@ groups:
       - alert: QuorateQuorumsFail
         expr: sum(rate(quorate_requests_total{outcome=~"unavailable|unknown_outcome"}[5m])) > 0.1
         for: 2m
-        annotations: { summary: "{{ $value }} requests a second find no quorum" }
+        annotations: { summary: "{{ $value }} requests per second fail to reach a quorum" }
       - alert: QuorateRequestsRefused
         expr: sum by (limit) (rate(quorate_refusals_total[5m])) > 0
         for: 5m
-        annotations: { summary: "requests are refused: {{ $labels.limit }}" }
+        annotations: { summary: "requests are being rejected at the limit {{ $labels.limit }}" }
       - alert: QuorateDiskDamagesData
         expr: increase(quorate_storage_corrupt_records_total[1h]) > 0
-        annotations: { summary: "{{ $labels.instance }} has read damaged records; replace its disk" }
+        annotations: { summary: "{{ $labels.instance }} has read corrupt records; replace its disk" }
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05
         for: 10m
-        annotations: { summary: "{{ $labels.instance }} needs {{ $value }} s to sync" }
+        annotations: { summary: "{{ $labels.instance }} has a p99 fsync latency of {{ $value }} s" }
       - alert: QuorateCertificateExpires
         expr: min(quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
-        annotations: { summary: "a certificate ends in {{ $value | humanizeDuration }}: quorate tls renew" }
+        annotations: { summary: "a certificate expires in {{ $value | humanizeDuration }}: quorate tls renew" }
       - alert: QuorateTombstoneGcBlocked
         expr: max by (blocker) (quorate_gc_blocked_seconds) > 86400
         annotations: { summary: "{{ $labels.blocker }} has blocked tombstone GC for {{ $value | humanizeDuration }}" }
       - alert: QuorateSiblingsPileUp
         expr: histogram_quantile(0.99, sum by (le) (rate(quorate_siblings_returned_bucket[1h]))) > 8
         for: 1h
-        annotations: { summary: "a program writes without contexts" }
+        annotations: { summary: "reads return many siblings: an application may be writing without contexts" }

@@ -56,8 +56,8 @@ pub struct Env {
 /// Returns the error for a command that needs the cluster's time while the node does not know it.
 #[must_use]
 pub fn no_time() -> Reply {
-    let message =
-        "TRYAGAIN no majority of the nodes has confirmed this node's clock since it started";
+    let message = "TRYAGAIN this node has not synchronized its clock with a majority of the nodes since it \
+         started";
     Reply::Error(message.to_owned())
 }
 

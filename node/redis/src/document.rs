@@ -50,8 +50,8 @@ pub(crate) fn check(name: &str, step: &KeyCommand) -> Result<(), Reply> {
 
 pub(crate) fn refusal(name: &str) -> Reply {
     Reply::error(&format!(
-        "'{name}' is not possible in a bucket of documents; nothing was applied. Change fields with HSET and \
-         HDEL, or use a bucket in strong mode"
+        "'{name}' is not possible in a document bucket; nothing was applied. Change fields with \
+         HSET and HDEL, or use a bucket in strong mode"
     ))
 }
 

@@ -71,7 +71,7 @@ impl Glob {
     pub fn new(mut pattern: &[u8]) -> Result<Self, Reply> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(Reply::error(&format!(
-                "a pattern has at most {PATTERN_BYTES_MAX} bytes"
+                "a pattern must be at most {PATTERN_BYTES_MAX} bytes"
             )));
         }
         let mut blocks = vec![StateBlock::EMPTY; pattern.len() / STATES + 1];

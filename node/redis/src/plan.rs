@@ -54,7 +54,7 @@ pub enum Plan<'a> {
 pub fn check_key(key: &[u8]) -> Result<(), Reply> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         return Err(Reply::error(&format!(
-            "a key has 1 to {KEY_BYTES_MAX} bytes"
+            "a key must be 1 to {KEY_BYTES_MAX} bytes"
         )));
     }
     Ok(())
@@ -83,7 +83,9 @@ impl BucketKind {
     /// that no other one has changed by then.
     pub fn plan<'a>(self, command: &'a CommandSpec, words: &'a [Bytes]) -> Result<Plan<'a>, Reply> {
         let Handler::Key(apply, split) = command.handler else {
-            return Err(Reply::error("this command has no single key"));
+            return Err(Reply::error(
+                "this command does not operate on a single key",
+            ));
         };
         let parts = split.parts(&words[1..]);
         parts.clone().try_for_each(|part| check_key(&part[0]))?;
@@ -149,7 +151,7 @@ impl BucketKind {
         let most = SORT_BYTES_MAX - 1;
         if split.parts(members).any(|part| part[0].len() > most) {
             return Err(Reply::error(&format!(
-                "a field or member has at most {most} bytes here"
+                "a field or member must be at most {most} bytes in this bucket"
             )));
         }
         let prefix = if command.has(Flag::Hash) {
@@ -173,8 +175,8 @@ fn not_in_sorted(name: &str) -> Reply {
 
 fn not_in_counters(name: &str) -> Reply {
     Reply::error(&format!(
-        "'{name}' is not possible in a bucket of counters, which are only incremented and deleted; nothing \
-         was applied"
+        "'{name}' is not possible in a counter bucket, whose keys can only be incremented or \
+         deleted; nothing was applied"
     ))
 }
 

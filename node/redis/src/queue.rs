@@ -564,7 +564,7 @@ impl<W> KeyQueue<W> {
             ) => {
                 fail(
                     jobs,
-                    &Reply::error("the node gave an unexpected answer"),
+                    &Reply::error("unexpected response from the node"),
                     done,
                 );
             }
@@ -587,7 +587,7 @@ impl<W> KeyQueue<W> {
             };
             entry.value = first.value.map(|bytes| {
                 decode(&bytes).unwrap_or_else(|| {
-                    let message = "the value looks like a collection, but is damaged";
+                    let message = "the value looks like a collection, but is corrupt";
                     unreadable.get_or_insert_with(|| Reply::error(message));
                     Value::String(bytes)
                 })
@@ -637,7 +637,7 @@ pub fn attempt(
     } else if is_too_large(bytes) {
         let most = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
-            "the replies take over {most} MiB; nothing was applied"
+            "the replies exceed {most} MiB; nothing was applied"
         ))))
     } else if hold(bytes) {
         return Ok(Ok(Some(replies)));
@@ -765,13 +765,13 @@ fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>
 pub fn reply_of(error: &ErrorBody) -> Reply {
     if error.code == ErrorCode::UnknownOutcome {
         // Replace the node's message, which mentions operation ids; Redis clients do not have those.
-        let message = "UNKNOWN the command may have been carried out: too few replicas answered in \
-                       time. Read the key before you try again";
+        let message = "UNKNOWN the command may have been applied: too few replicas responded in \
+             time. Read the key before you try again";
         return Reply::Error(message.to_owned());
     }
     if error.code == ErrorCode::UnknownBucket {
-        let message = "TRYAGAIN the bucket of this database was just dropped, or cannot be created \
-                       until a change of the ring has ended";
+        let message = "TRYAGAIN the bucket of this database was just dropped, or cannot be \
+             created until the current ring change finishes";
         return Reply::Error(message.to_owned());
     }
     let kinds = [

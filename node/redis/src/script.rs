@@ -79,13 +79,13 @@ impl Script {
             |why: &str| Reply::error(&format!("Error compiling script (new function): {why}"));
         if source.len() > SOURCE_BYTES_MAX {
             return Err(invalid(&format!(
-                "a script has at most {SOURCE_BYTES_MAX} bytes"
+                "a script must be at most {SOURCE_BYTES_MAX} bytes"
             )));
         }
         // The compiler would take a zero byte for the end, and silently drop the rest.
         if source.starts_with(b"\x1b") || source.contains(&0) {
             return Err(invalid(
-                "a script is text, not bytecode; write a zero byte as \\0",
+                "a script must be text, not bytecode; write a zero byte as \\0",
             ));
         }
         let (writes, body) = shebang(&source)?;

@@ -392,8 +392,10 @@ impl NodeConfig {
         if !(table_size().0..=1 << 30).contains(&size) {
             problems.push("table_size is 32MiB to 1GiB".to_owned());
         } else if size > table_size().0 && self.disk_free_min.0 < 32 * size {
-            problems
-                .push("compactions need room: set disk_free_min to 32 times table_size".to_owned());
+            problems.push(
+                "compactions need free disk space: set disk_free_min to 32 times table_size"
+                    .to_owned(),
+            );
         }
     }
 
@@ -403,8 +405,8 @@ impl NodeConfig {
             .filter(|count| !(1..=THREADS_MAX).contains(count))
         {
             problems.push(format!(
-                "threads is 1 to {THREADS_MAX}, not {threads}; without it, the node follows the \
-                 number of cores"
+                "threads must be 1 to {THREADS_MAX}, not {threads}; omit it for a default based \
+                 on the number of cores"
             ));
         }
     }
@@ -431,7 +433,7 @@ impl NodeConfig {
                 problems.push(format!("redis_buckets: {name:?}: {}", error.message));
             } else if names[..at].contains(name) {
                 problems.push(format!(
-                    "redis_buckets: {name:?} is the bucket of two databases"
+                    "redis_buckets: {name:?} is assigned to two databases"
                 ));
             }
         }
@@ -488,7 +490,8 @@ impl NodeConfig {
         let least = Duration::from_millis(RECENT_WINDOW_MS);
         if age.0 < least {
             problems.push(format!(
-                "tombstone_age = \"{age}\" is less than {}, the time for which retries are recognised",
+                "tombstone_age = \"{age}\" is less than {}, the window in which retries are \
+                 deduplicated",
                 TimeSetting(least)
             ));
         }
@@ -561,7 +564,7 @@ impl NodeConfig {
         let everywhere = listen.is_ok_and(|address| address.ip().is_unspecified());
         if everywhere && self.advertise.is_none() {
             problems.push(format!(
-                "listen = {:?} stands for every address: set advertise to the HOST:PORT that other \
+                "listen = {:?} is a wildcard address: set advertise to the HOST:PORT that other \
                  nodes use",
                 self.listen
             ));
@@ -569,7 +572,8 @@ impl NodeConfig {
             problems.push(format!("this node, {:?}: {error}", self.name));
         }
         if self.bootstrap && !self.join.is_empty() {
-            let text = "a node founds a cluster (--bootstrap) or joins one (join), not both";
+            let text =
+                "a node can either create a cluster (--bootstrap) or join one (join), not both";
             problems.push(text.to_owned());
         }
     }
@@ -579,8 +583,8 @@ impl NodeConfig {
             return self.check_without_members(problems);
         }
         if self.bootstrap || !self.join.is_empty() {
-            let text = "[[members]] lists the founders of the cluster: leave out [[members]], or \
-                both --bootstrap and join";
+            let text = "[[members]] lists the initial members of a new cluster and cannot be \
+                 combined with --bootstrap or join";
             problems.push(text.to_owned());
         }
         let mut ids = BTreeSet::new();

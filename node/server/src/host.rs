@@ -523,7 +523,9 @@ impl Host {
                 // stopping.
                 let _ = self.dialler.links.send(link);
             }
-            Err(error) => tracing::error!(node = member.name, %error, "a link cannot be created"),
+            Err(error) => {
+                tracing::error!(node = member.name, %error, "cannot create a link to a peer");
+            }
         }
     }
 
@@ -665,8 +667,8 @@ impl Host {
                 tracing::warn!(
                     free_mib,
                     min_mib,
-                    "the disk is nearly full: this node takes no new values; delete data, free space, \
-                     or add nodes"
+                    "the disk is nearly full: this node rejects new values; delete data, free \
+                     space, or add nodes"
                 );
             } else {
                 tracing::info!(free_mib, "the disk has space again");

@@ -211,7 +211,7 @@ async fn quorum(State(web): HttpState) -> (StatusCode, String) {
     let lost = if lost.is_empty() {
         String::new()
     } else {
-        format!(" (out of reach: {})", lost.join(", "))
+        format!(" (unreachable: {})", lost.join(", "))
     };
     let said = format!("{verdict}: reaches {reached} of {members} members{lost}\n");
     (status, said)

@@ -21,7 +21,7 @@ use crate::cli::{failure::Failure, help::examples::examples, terminal::output::O
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
-    /// Write every line of a file, or a snapshot of Redis, to a bucket.
+    /// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
@@ -34,26 +34,26 @@ pub(crate) enum BulkCommand {
         "import redis-3 dump.rdb --db 3",
     ]))]
     Import(import::ImportArgs),
-    /// Print every key of a bucket with its values, as import reads them.
+    /// Print all keys and values of a bucket, in a format that import can read.
     #[command(after_help = examples(&[
         "export default > default.jsonl",
         "export default --format tsv",
     ]))]
     Export(export::ExportArgs),
-    /// Print a bucket, and then its changes as they happen.
+    /// Print a snapshot of a bucket, then stream its changes.
     #[command(after_help = examples(&[
         "feed orders --cursor-file orders.cursor",
         "feed orders --from-now --part 1/4",
     ]))]
     Feed(feed::FeedArgs),
-    /// Copy buckets into a directory, or inspect such a backup.
+    /// Back up buckets, or inspect an existing backup.
     #[command(after_help = examples(&[
         "backup monday",
         "backup tuesday --since monday",
         "backup carts --bucket carts",
     ]))]
     Backup(backup::BackupArgs),
-    /// Bring a backup into this cluster.
+    /// Restore a backup into this cluster.
     #[command(after_help = examples(&[
         "restore monday",
         "restore monday --bucket default --as earlier",

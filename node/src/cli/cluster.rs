@@ -26,10 +26,10 @@ pub(crate) enum ClusterCommand {
     /// Create, list and drop secondary indexes.
     #[command(subcommand)]
     Index(index::IndexCommand),
-    /// Grant buckets to users, and revoke tokens and certificates.
+    /// Grant users access to buckets, and revoke tokens and certificates.
     #[command(subcommand)]
     Access(access::AccessCommand),
-    /// Show the state of the nodes, and check whether some may stop.
+    /// Show the state of the cluster, and check whether nodes can be stopped safely.
     #[command(subcommand)]
     Cluster(HealthCommand),
     /// Show the state of every node; short for `cluster status`.
@@ -45,10 +45,10 @@ pub(crate) enum HealthCommand {
     /// Show the state of every node.
     #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
     Status(status::StatusArgs),
-    /// Wait until no hints are left and all earlier writes are on all their replicas.
+    /// Wait until all hints are delivered and all earlier writes have reached every replica.
     #[command(after_help = examples(&["cluster wait-converged --timeout 5m"]))]
     WaitConverged,
-    /// Ask whether nodes may stop now.
+    /// Check whether the given nodes can be stopped safely.
     #[command(after_help = examples(&[
         "cluster check --down n2",
         "cluster check --down n2,n3",
@@ -59,14 +59,14 @@ pub(crate) enum HealthCommand {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RingCommand {
-    /// Show the ring, one partition, or the nodes of one key.
+    /// Show the ring, one partition, or the preference list of one key.
     #[command(after_help = examples(&[
         "ring show",
         "ring show --partition 7",
         "ring show --key default cart",
     ]))]
     Show(ring_show::RingShowArgs),
-    /// Stage a change of the ring.
+    /// Stage a ring change, to review with `ring plan` and apply with `ring commit`.
     #[command(subcommand)]
     Stage(ring::Stage),
     /// Show the effects and the cost of the staged changes.
@@ -84,10 +84,12 @@ pub(crate) enum RingCommand {
     /// Show the progress of a ring change.
     #[command(after_help = examples(&["ring transfers --watch"]))]
     Transfers(ring::TransfersArgs),
-    /// Show or set how much of a busy node's time rebuilds, ring changes and hints get at least.
+    /// Show or set the minimum share of a busy node's time for rebuilds, rebalancing and hinted
+    /// handoff.
     #[command(after_help = examples(&["ring transfer-share", "ring transfer-share 50"]))]
     TransferShare {
-        /// The new share for all nodes, 1 to 100; a new cluster has 25. Running transfers go on.
+        /// The new percentage for all nodes, 1 to 100; a new cluster uses 25. Running transfers are
+        /// not interrupted.
         #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
         percent: Option<u8>,
     },

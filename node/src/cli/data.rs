@@ -55,7 +55,7 @@ pub(crate) enum DataCommand {
         "get default cart --r 3 --show-context",
     ]))]
     Get(GetArgs),
-    /// Set and remove fields of a JSON object, in a bucket of mode document or strong.
+    /// Set and remove fields of a JSON object, in a document or strong bucket.
     #[command(after_help = examples(&[
         r#"patch profiles anna '{"city":"Oslo","phone":null}'"#,
         "patch profiles anna --file changes.json",
@@ -132,36 +132,41 @@ impl DataCommand {
 /// The options of all writes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteOptions {
-    /// The context of an earlier answer: the write replaces exactly the versions of that answer.
-    /// `last` means your last read or write of this key.
+    /// The causal context from an earlier response. The write replaces exactly the versions in that
+    /// response. Use `last` for the context of your last read or write of this key.
     #[arg(long)]
     context: Option<String>,
-    /// Distinct nodes that must have the write on disk; the bucket's w if not given.
+    /// Write quorum: the number of distinct nodes that must have the write on disk. Defaults to the
+    /// bucket's w.
     #[arg(long)]
     w: Option<u8>,
-    /// How many of the --w nodes must be primaries.
+    /// How many of the --w nodes must be primary replicas rather than fallback nodes.
     #[arg(long)]
     pw: Option<u8>,
-    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    /// Number of sites that must each reach the quorum, or `all`. Defaults to the local site only.
     #[arg(long)]
     sites: Option<Sites>,
-    /// Whether fallbacks may replace unavailable primaries.
+    /// Whether to use a sloppy quorum, in which fallback nodes stand in for unavailable primary
+    /// replicas.
     #[arg(long)]
     sloppy: Option<bool>,
-    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
+    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
+    /// applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
-    /// Write only if the key's live versions are exactly those of this context. The check is exact only
-    /// in strong buckets.
+    /// Write only if the key's current versions are exactly those in this context. Except in strong
+    /// buckets, concurrent writers can both pass the check.
     #[arg(long, conflicts_with_all = ["context", "if_absent", "if_version"])]
     if_match: Option<String>,
-    /// Write only if the key has no live value. The check is exact only in strong buckets.
+    /// Write only if the key has no value. Except in strong buckets, concurrent writers can both
+    /// pass the check.
     #[arg(long, conflicts_with_all = ["context", "if_version"])]
     if_absent: bool,
     /// Write only if the key has this version; 0 means that the key does not exist. Only in strong buckets.
     #[arg(long, value_name = "VERSION", conflicts_with = "context")]
     if_version: Option<u64>,
-    /// Also print the context, which --context and --if-match take. JSON always has it.
+    /// Also print the causal context, for use with --context or --if-match. JSON output always
+    /// includes it.
     #[arg(long)]
     show_context: bool,
 }
@@ -180,7 +185,7 @@ pub(crate) struct PutArgs {
     options: WriteOptions,
     #[command(flatten)]
     expiry: Expiry,
-    /// The media type of the value, for example image/jpeg. HTTP answers with it.
+    /// The media type of the value, for example image/jpeg. HTTP reads return it as Content-Type.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<ContentType>,
 }
@@ -217,7 +222,7 @@ pub(crate) struct RenewArgs {
 /// When a value expires.
 #[derive(Debug, clap::Args)]
 struct Expiry {
-    /// Time to live, for example 1h; 0s means no expiry. The bucket's ttl if not given.
+    /// Time to live, for example 1h; 0s means no expiry. Defaults to the bucket's ttl.
     #[arg(long, value_parser = parse_duration, allow_negative_numbers = true)]
     ttl: Option<Duration>,
 }
@@ -238,26 +243,28 @@ pub(crate) struct GetArgs {
     target: KeyArgs,
     #[command(flatten)]
     encoding: Encoding,
-    /// Replicas that must answer; the bucket's r if not given.
+    /// Read quorum: the number of replicas that must respond. Defaults to the bucket's r.
     #[arg(long)]
     r: Option<u8>,
-    /// How many of the --r replicas must be primaries.
+    /// How many of the --r responses must come from primary replicas rather than fallback nodes.
     #[arg(long)]
     pr: Option<u8>,
-    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    /// Number of sites that must each reach the quorum, or `all`. Defaults to the local site only.
     #[arg(long)]
     sites: Option<Sites>,
-    /// Wait this long until the key differs from --unless, or else until it has a value. Exit code 4 means
-    /// that it has not changed.
+    /// Wait up to this long for the key to have a value or, with --unless, to change. Exits with
+    /// code 4 on timeout.
     #[arg(long, value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// The context of an earlier answer, or `last`.
+    /// With --wait, wait until the key differs from this context of an earlier response; `last` is
+    /// also accepted.
     #[arg(long, value_name = "CONTEXT", requires = "wait")]
     unless: Option<String>,
     /// Print only the bytes of the value.
     #[arg(long)]
     value: bool,
-    /// Also print the context, which --context and --if-match take. JSON always has it.
+    /// Also print the causal context, for use with --context or --if-match. JSON output always
+    /// includes it.
     #[arg(long, conflicts_with = "value")]
     show_context: bool,
 }
@@ -272,7 +279,8 @@ pub(crate) struct DeleteArgs {
     encoding: Encoding,
     #[command(flatten)]
     options: WriteOptions,
-    /// Write a tombstone without reading. It removes nothing in buckets with siblings or counters.
+    /// Write a tombstone without reading the key first. In siblings and counter buckets, this does
+    /// not remove existing values.
     #[arg(long, conflicts_with_all = ["context", "if_match"])]
     blind: bool,
 }
@@ -282,21 +290,24 @@ pub(crate) struct DeleteArgs {
 pub(crate) struct IncrementArgs {
     #[command(flatten)]
     target: KeyArgs,
-    /// What to add; a negative number subtracts.
+    /// The amount to add; a negative number subtracts.
     #[arg(allow_negative_numbers = true, default_value_t = 1)]
     by: i64,
     #[command(flatten)]
     encoding: Encoding,
-    /// Distinct nodes that must have the increment of a counter on disk; the bucket's w if not given.
+    /// Write quorum for a counter: the number of distinct nodes that must have the increment on
+    /// disk. Defaults to the bucket's w.
     #[arg(long)]
     w: Option<u8>,
-    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    /// Number of sites that must each reach the quorum, or `all`. Defaults to the local site only.
     #[arg(long)]
     sites: Option<Sites>,
-    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
+    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
+    /// applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
-    /// Say that an attempt with this --op-id has ended with an unknown outcome. A counter needs to know that.
+    /// Mark this as the retry of an attempt with the same --op-id whose outcome was unknown.
+    /// Counter buckets need this flag to detect duplicates.
     #[arg(long, requires = "op_id")]
     retry: bool,
 }
@@ -311,7 +322,8 @@ pub(crate) struct AppendArgs {
     value: Option<OsString>,
     #[command(flatten)]
     source: ValueInput,
-    /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
+    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
+    /// applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
 }
@@ -337,7 +349,7 @@ pub(crate) struct MemberArgs {
     /// The set's key.
     #[arg(allow_negative_numbers = true)]
     key: OsString,
-    /// The member, which is the sort key of an item with the empty value.
+    /// The member. It is stored as the sort key of an item with an empty value.
     #[arg(allow_negative_numbers = true)]
     member: OsString,
     #[command(flatten)]
@@ -425,8 +437,8 @@ fn write_failure(error: Error, again: &str) -> Failure {
         failure.details["op_id"] = json!(id.to_string());
         let message = &mut failure.message;
         *message = format!(
-            "{message}. Read the key, or repeat this with --op-id {id}{again}, which \
-             applies it once"
+            "{message}. Read the key to check, or retry with --op-id {id}{again} so that the \
+             write is applied only once"
         );
     }
     failure
@@ -487,7 +499,10 @@ impl WriteOptions {
             // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
                 let key = show_name(key);
-                let message = format!("the last answer about key {key} showed nothing to delete");
+                let message = format!(
+                    "your last request for key {key} found no value, so there is nothing to \
+                     delete; read the key again first"
+                );
                 Failure::new(ErrorCode::NotFound, message)
             })
         })?;
@@ -504,8 +519,9 @@ impl WriteOptions {
             let read = get.send().await.map_err(tools::before_delete)?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
-                let message = "a delete with an operation id may have been applied before, and \
-                    could now delete a newer value. Add the --context of the first attempt";
+                let message = "a delete with --op-id needs a context, because a retry could \
+                    otherwise delete a newer value; this attempt was not applied. Add the \
+                    --context of the first attempt";
                 return Err(Failure::new(ErrorCode::InvalidArgument, message));
             }
             if let Some(context) = read.context.filter(|_| !is_strong) {
@@ -594,7 +610,7 @@ impl DeleteArgs {
             && out.format() == OutputFormat::Table
             && items.next().await.is_some_and(|item| item.is_ok())
         {
-            note("the key still has items with sort keys; `items --delete` deletes them");
+            note("the key still has items with sort keys; use `items --delete` to delete them");
         }
         Ok(())
     }
@@ -695,7 +711,10 @@ impl GetArgs {
                 let unchanged = || {
                     Failure::new(
                         ErrorCode::UnknownOutcome,
-                        format!("key {} has not changed in time", show_name(key)),
+                        format!(
+                            "key {} has not changed within the --wait time",
+                            show_name(key)
+                        ),
                     )
                 };
                 tools::wait(get.unless(&seen.transpose()?.flatten()).wait(wait))
@@ -726,15 +745,16 @@ impl GetArgs {
                 }
                 [one] => {
                     if !one.conflicts.is_empty() {
-                        note("the document has conflicts; without --value, they are shown");
+                        note("the document has conflicts; read it without --value to see them");
                     }
                     let value = one.value.as_deref().unwrap_or_default();
                     out.bytes(value).map(|()| 0)
                 }
                 many => {
                     let message = format!(
-                        "key {key} has {} siblings and --value prints one: read it without \
-                         --value, merge, and write with --context last",
+                        "key {key} has {} siblings (concurrent values), but --value can print \
+                         only one. Read the key without --value, merge the values, and write the \
+                         result with --context last",
                         many.len()
                     );
                     Err(Failure::new(ErrorCode::Conflict, message))
@@ -773,7 +793,7 @@ impl KeysArgs {
             keys = keys.after(&next);
             if left == 0 && out.format() == OutputFormat::Table {
                 out.flush()?;
-                note("more keys may follow; a higher --limit shows them");
+                note("more keys may follow; raise --limit to see them");
             }
         }
         out.flush()?;

@@ -67,7 +67,8 @@ impl ConnectTarget {
             let advice = if matches!(error, ProfileError::NotFound { .. }) {
                 let program = quoting::program();
                 format!(
-                    ", or use --profile; `{program} dev` starts a cluster here and writes a profile"
+                    ", or use --profile; `{program} dev` starts a local cluster and writes a \
+                     profile"
                 )
             } else {
                 String::new()
@@ -86,7 +87,10 @@ impl ConnectTarget {
         }
         if self.pin {
             if self.nodes.len() > 1 {
-                let message = format!("--pin needs one --node, not {}", self.nodes.len());
+                let message = format!(
+                    "--pin needs exactly one --node, but {} were given",
+                    self.nodes.len()
+                );
                 return Err(Failure::usage(message));
             }
             builder = builder.pin(&profile.nodes[0]);
@@ -95,7 +99,8 @@ impl ConnectTarget {
             let is_unreachable = matches!(error, ConnectError::Unreachable { .. });
             let mut failure = Failure::from(Error::from(error));
             if is_unreachable {
-                let advice = "are the nodes running, and are these their addresses?";
+                let advice = "check that the nodes are running and that these addresses are \
+                    correct";
                 failure.advice = Some(advice.to_owned());
             }
             failure
@@ -165,9 +170,9 @@ impl ClusterConnections {
             Command::Maintenance(command) => {
                 command.run(&self.client(target).await?, timeout, out).await
             }
-            Command::Node(_) | Command::Tool(_) | Command::Other(_) => {
-                Err(Failure::usage("this command does not work in a shell"))
-            }
+            Command::Node(_) | Command::Tool(_) | Command::Other(_) => Err(Failure::usage(
+                "this command is not available inside `quorate shell` or at the `dev` prompt",
+            )),
         };
         ended.map_err(|failure| advised(failure, command))
     }

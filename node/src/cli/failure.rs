@@ -23,7 +23,7 @@ impl Failure {
     pub(crate) fn wrong_answer() -> Self {
         Self::new(
             ErrorCode::Internal,
-            "the node sent an answer of the wrong kind",
+            "the node sent an unexpected type of response; please report this as a bug",
         )
     }
 

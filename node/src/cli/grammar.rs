@@ -16,11 +16,11 @@ use crate::cli::{
 const CONNECTION: &str = "Connection";
 const GENERAL: &str = "General";
 
-/// A leaderless key-value store: any node takes any request, conflicts become siblings.
+/// A leaderless, Dynamo-style key-value store: server, client and administration tool.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// How answers are written.
+    /// Output format.
     #[arg(
         short,
         long,
@@ -124,7 +124,7 @@ pub(crate) enum Manual {
         "completions bash > ~/.local/share/bash-completion/completions/quorate",
     ]))]
     Completions {
-        /// The shell for which the script is made.
+        /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
     /// Write a manual page for every command.

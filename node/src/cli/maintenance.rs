@@ -17,10 +17,10 @@ use crate::cli::{failure::Failure, help::examples::examples, terminal::output::O
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MaintenanceCommand {
-    /// Compare all replicas now, and repair the differences.
+    /// Run anti-entropy now: compare all replicas and repair the differences.
     #[command(after_help = examples(&["repair --wait", "repair carts --wait"]))]
     Repair(repair::RepairArgs),
-    /// Show the hints that nodes keep for each other.
+    /// Show the hints (writes held for unavailable replicas) that await delivery.
     #[command(after_help = examples(&["hints", "hints --watch"]))]
     Hints(hints::HintsArgs),
     /// Show the busiest keys, buckets and users, and the largest keys.
@@ -29,13 +29,13 @@ pub(crate) enum MaintenanceCommand {
     /// Show slow and failed requests, and what they waited for.
     #[command(after_help = examples(&["slow", "slow --limit 100"]))]
     Slow(activity::SlowArgs),
-    /// Read every record of every node, and report what is wrong.
+    /// Check every record for corruption, wrong placement and replica disagreement.
     #[command(after_help = examples(&["verify", "verify --output json"]))]
     Verify(verify::VerifyArgs),
-    /// Let every node check all its stored records, and repair damaged ones.
+    /// Make every node check its stored records and repair corrupt ones.
     #[command(after_help = examples(&["scrub --wait"]))]
     Scrub(scrub::ScrubArgs),
-    /// Give back the disk space of deleted, expired, dropped and moved data now.
+    /// Reclaim the disk space of deleted, expired, dropped and moved data now.
     #[command(after_help = examples(&["compact"]))]
     Compact(compact::CompactArgs),
     /// Stop a node from serving clients, before a restart.

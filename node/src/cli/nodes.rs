@@ -14,7 +14,7 @@ use crate::cli::help::examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Make the files of a new cluster: certificates, configurations and a client's profile.
+    /// Generate certificates, node configurations and a client profile for a new cluster.
     #[command(after_help = examples(&[
         "init 10.0.0.1 10.0.0.2 10.0.0.3",
         "init db1.example.org,zone=a db2.example.org,zone=b db3.example.org,zone=c",
@@ -23,7 +23,7 @@ pub(crate) enum NodeCommand {
     /// Run a node.
     #[command(after_help = examples(&["serve --config node.toml"]))]
     Serve(serve::ServeArgs),
-    /// Run a cluster on this machine.
+    /// Run a development cluster on this machine.
     #[command(after_help = examples(&[
         "dev",
         "dev --nodes 5 --zones 3 --fresh",
@@ -31,7 +31,7 @@ pub(crate) enum NodeCommand {
         "dev --sites eu=3,us=3 --delay 40ms",
     ]))]
     Dev(Dev),
-    /// Make certificates.
+    /// Create and renew certificates, and create access tokens.
     #[command(subcommand)]
     Tls(tls::Tls),
 }

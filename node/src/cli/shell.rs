@@ -39,7 +39,10 @@ pub(crate) async fn run(
     let words = LineCompleter::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
     let mut prompt = Prompt::start("quorate> ", Interrupt::Clears, words);
     if prompt.is_terminal() {
-        note("any command, without the word quorate; Tab completes, exit ends, help lists them");
+        note(
+            "type any command without the leading `quorate`; use Tab to complete, `help` to list \
+             commands and `exit` to quit",
+        );
     }
     while let Some(text) = prompt.next().await {
         if !prompt.is_terminal() {
@@ -158,7 +161,8 @@ impl Shell {
         let cli = Cli::from_arg_matches(&matches)
             .map_err(|error| crate::cli::terminal::output::bad_arguments(&error))?;
         if reads_stdin(&cli.command) {
-            let message = "stdin is where the commands come from: give the file's name";
+            let message = "the shell reads its commands from stdin, so `-` cannot be used here; \
+                specify a file name";
             return Err(Failure::usage(message));
         }
         let said = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);

@@ -45,7 +45,7 @@ const OWN_FILES: [&str; 9] = [
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process uses the directory. Two processes would destroy it.
-    #[error("another process uses the data directory {}", dir.display())]
+    #[error("another process is using the data directory {}", dir.display())]
     Locked {
         /// The path of the data directory.
         dir: PathBuf,
@@ -63,7 +63,7 @@ pub enum OpenError {
     },
     /// A newer version of Quorate wrote the directory.
     #[error(
-        "the data directory {} has format {found}, this version reads up to {FORMAT}",
+        "the data directory {} has format {found}, but this version reads up to {FORMAT}",
         dir.display()
     )]
     Newer {
@@ -73,7 +73,7 @@ pub enum OpenError {
         found: u32,
     },
     /// The directory has engine files, but no readable FORMAT file.
-    #[error("{} is not a legible data directory: {reason}", dir.display())]
+    #[error("{} is not a valid data directory: {reason}", dir.display())]
     Foreign {
         /// The path of the data directory.
         dir: PathBuf,
@@ -229,7 +229,7 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
         Some(FORMAT) => Ok(true),
         Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
         Some(_) => Err(OpenError::Older { dir }),
-        None => Err(foreign("its FORMAT file makes no sense")),
+        None => Err(foreign("its FORMAT file is invalid")),
     }
 }
 

@@ -129,10 +129,10 @@ impl FjallEngine {
             found == MarkContent::Sequence(0) && audit.last.is_none() && audit.tail.is_none();
         let refused = refused.filter(|_| !unused);
         let (reason, last) = match found {
-            MarkContent::Damaged => (Some("its mark is unreadable".to_owned()), sequence),
+            MarkContent::Damaged => (Some("its commit marker is unreadable".to_owned()), sequence),
             MarkContent::Sequence(mark) if sequence < mark => (
                 Some(format!(
-                    "the engine is at commit {sequence}, its mark at {mark}"
+                    "the engine is at commit {sequence}, but its commit marker is at {mark}"
                 )),
                 mark,
             ),
@@ -266,7 +266,7 @@ fn sequence(keyspace: &Keyspace) -> Result<u64, Unreadable> {
         return Ok(0);
     };
     let bytes = value[..].try_into().map_err(|_| Unreadable {
-        reason: "the number of the last commit has a wrong length".into(),
+        reason: "the last commit number has an invalid length".into(),
     })?;
     Ok(u64::from_le_bytes(bytes))
 }
@@ -348,7 +348,7 @@ fn try_start(
     // and restarts its sequence numbers. After the next start, old entries would then hide newer ones.
     match expected.in_journals {
         Some(last) if last != sequence => Err(Ok(format!(
-            "it opened at commit {sequence}, its journals end at {last}"
+            "it opened at commit {sequence}, but its journals end at {last}"
         ))),
         None if expected.any && sequence == 0 => Err(Ok("it opened empty".into())),
         Some(_) | None => Ok(Start {

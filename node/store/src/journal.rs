@@ -198,7 +198,7 @@ impl<'a> Walk<'a> {
 
     fn batch(&mut self) -> io::Result<Result<Batch, &'static str>> {
         let Some([TAG_START, count @ ..]) = self.array::<13>()? else {
-            return Ok(Err("no batch begins here"));
+            return Ok(Err("expected the start of a batch"));
         };
         let count = u32::from_le_bytes([count[0], count[1], count[2], count[3]]);
         let mut batch = Batch::default();
@@ -206,16 +206,16 @@ impl<'a> Walk<'a> {
         for _ in 0..count {
             match self.tag()? {
                 Some(TAG_ITEM) => {}
-                Some(TAG_END) => return Ok(Err("a batch is short of items")),
-                Some(_) | None => return Ok(Err("a batch breaks off")),
+                Some(TAG_END) => return Ok(Err("a batch is missing items")),
+                Some(_) | None => return Ok(Err("a batch is truncated")),
             }
             if !self.item(&mut batch)? {
-                return Ok(Err("an item breaks off"));
+                return Ok(Err("an item is truncated"));
             }
             hasher.update(&self.item);
         }
         let Some([TAG_END, rest @ ..]) = self.array::<13>()? else {
-            return Ok(Err("a batch does not end"));
+            return Ok(Err("a batch has no end marker"));
         };
         if rest[8..] != TRAILER {
             return Ok(Err("the end of a batch is torn"));

@@ -158,7 +158,8 @@ impl MemoryEngine {
         if self.image.sequence < self.image.mark {
             let sequence = self.image.sequence;
             let mark = self.image.mark;
-            let reason = format!("the engine is at commit {sequence}, its mark at {mark}");
+            let reason =
+                format!("the engine is at commit {sequence}, but its commit marker is at {mark}");
             self.image.put(
                 Table::Meta,
                 Bytes::from_static(DATA_LOSS_KEY),

@@ -260,7 +260,7 @@ fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_i
     assert_eq!((exit, &told["error"]["code"]), (6, &"conflict".into()));
     let message = told["error"]["message"].as_str().expect("a message");
     assert!(
-        message.contains("another change was agreed on first") && message.contains("weight n5 2"),
+        message.contains("another change was committed first") && message.contains("weight n5 2"),
         "{message}"
     );
     for number in 1..=5 {

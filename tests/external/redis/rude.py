@@ -256,20 +256,20 @@ def huge_replies(polite):
     for key in keys:
         expect(polite("SET", key, MIB), "OK")
     expect(polite("MGET", *keys[:10]), [MIB] * 10)
-    expect_error(polite("MGET", *keys * 100), "reply would take over")
+    expect_error(polite("MGET", *keys * 100), "reply would exceed")
     polite("MULTI"), polite("APPEND", keys[0], "lost")
     for _ in range(1000):
         polite("GET", keys[0])
     expect_error(polite("EXEC"), "nothing was applied")
     expect(polite("STRLEN", keys[0]), len(MIB))
     for reply in together(40, lambda client, _: client("MGET", *keys * 100), polite):
-        expect_error(reply, "reply would take over|answer_bytes")
+        expect_error(reply, "reply would exceed|answer_bytes")
 
     def in_own_order(client, number):
         return client("MGET", *(keys[number:] + keys[:number]) * 100)
 
     for reply in together(40, in_own_order, polite):
-        expect_error(reply, "reply would take over|answer_bytes")
+        expect_error(reply, "reply would exceed|answer_bytes")
 
 
 def huge_replies_of_small_values_that_nobody_reads(polite):
@@ -313,12 +313,12 @@ def huge_listing(polite):
         for part in range(5):
             names = (f"{part}.{key}".ljust(4000, "k") for key in range(1000))
             expect(client("MSET", *(word for name in names for word in (name, "v"))), "OK")
-        expect_error(client("KEYS", "*"), "reply would take over")
+        expect_error(client("KEYS", "*"), "reply would exceed")
         expect(len(client("KEYS", "0.*")), 1000)
 
     def work(client, _):
         client("SELECT", 1)
-        expect_error(client("KEYS", "*"), "reply would take over|answer_bytes")
+        expect_error(client("KEYS", "*"), "reply would exceed|answer_bytes")
 
     together(20, work, polite)
 

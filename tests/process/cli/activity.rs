@@ -88,7 +88,7 @@ fn a_hot_key_and_a_paused_replica_are_found() {
         assert!(answer["silent"].as_array().unwrap().contains(&paused));
     }
     let shown = table(&dev, "slow --limit 100");
-    assert!(shown.contains("waited longest for n") && shown.contains("! no answer from"));
+    assert!(shown.contains("waited longest for n") && shown.contains("! no response from"));
 
     let mut redis = Redis::ready(&dev, 1);
     wait_until("SLOWLOG has the write", || {

@@ -49,7 +49,7 @@ fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
     dev.ok(&["dev", "add"]);
     lose(&dev, 3);
     assert!(through_n1(&dev, &["verify"]).contains("not all nodes were checked"));
-    assert!(through_n1(&dev, &["hints"]).contains("on the nodes that answered"));
+    assert!(through_n1(&dev, &["hints"]).contains("on the nodes that responded"));
 
     dev.ok(&["ring", "stage", "replace", "n3", "n4"]);
     assert!(commit(&dev).contains("nodes that are down: n3. "));

@@ -86,7 +86,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         })
     };
     since("forged", &json!("forged"));
-    refused(&dev, "backup verify forged", "builds on itself");
+    refused(&dev, "backup verify forged", "forms a cycle");
     let id = &dev.ok(&words("backup show good")).json["id"];
     symlink("good", dev.dir.path().join("link")).unwrap();
     for target in [

@@ -101,7 +101,7 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
             b"id\tcity\n7\tOslo\n",
             "no column",
         ),
-        (&["default"], b"PK\x03\x04\0\tx\n", "not text"),
+        (&["default"], b"PK\x03\x04\0\tx\n", "not UTF-8 text"),
         (&["default"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {
         let refused = import(&dev, args, input);

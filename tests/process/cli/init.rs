@@ -258,7 +258,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
             && refused
                 .json
                 .to_string()
-                .contains("n3 could not connect to n1, n2")
+                .contains("n3 would be unable to reconnect to n1, n2")
     });
     cluster.reload(3);
     wait_until("n3 may stop", || cluster.ask("cluster", &check).result());

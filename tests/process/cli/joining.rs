@@ -326,7 +326,7 @@ fn whether_nodes_may_stop_is_asked_before_they_are() {
     let late = dev.refused(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();
     assert!(
-        message.contains("n1 is down or does not answer"),
+        message.contains("n1 is down or not responding"),
         "{message}"
     );
     assert_eq!(

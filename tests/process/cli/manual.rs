@@ -76,19 +76,19 @@ fn who_reads_no_further_ends_the_program_quietly() {
 fn a_newcomer_is_told_what_to_do_next() {
     let dir = tempfile::tempdir().unwrap();
     for (args, advice) in [
-        (&["get", "default", "k"][..], "dev` starts a cluster"),
+        (&["get", "default", "k"][..], "dev` starts a local cluster"),
         (&["dlete", "default", "k"], "did you mean `delete`?"),
         (&["ring", "comit", "x"], "did you mean `ring commit`?"),
         (&["plan"], "did you mean `ring plan`?"),
-        (&["status"], "dev` starts a cluster"),
-        (&["nodes"], "dev` starts a cluster"),
+        (&["status"], "dev` starts a local cluster"),
+        (&["nodes"], "dev` starts a local cluster"),
         (
             &["dev", "node", "kill", "n2"],
             "there is no dev cluster in quorate-dev",
         ),
         (
             &["tls", "node", "--ca", "none", "--host", "h", "--out", "o"],
-            "`quorate tls ca` makes a CA",
+            "to create a CA, run `quorate tls ca`",
         ),
     ] {
         let output = Command::new(quorate())

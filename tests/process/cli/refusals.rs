@@ -154,7 +154,7 @@ fn a_node_refuses_what_is_not_its_own() {
     };
     // Three conflicts in turn: the node already runs, its port is taken, and its data directory
     // belongs to another cluster.
-    refused(&[], "another process uses the data directory");
+    refused(&[], "another process is using the data directory");
     dev.node("stop", 1);
     refused(&["--listen", &other.address(1)], &other.address(1));
     let foreign = other.path("node1/data");

@@ -54,7 +54,7 @@ fn a_user_keeps_little_and_its_work_ends() {
     let straight = format!("local s, x = ('1'):rep(8e6) {}", "x=s+1 ".repeat(10_000));
     refused(rude, &["EVAL_RO", &straight, "0"], "limit of time");
     assert_eq!(ask(rude, &["SADD", "set", &"m".repeat(100_000)]), 1);
-    refused(rude, &["SRANDMEMBER", "set", "-100000"], "over 16 MiB");
+    refused(rude, &["SRANDMEMBER", "set", "-100000"], "exceed 16 MiB");
 
     let lock = ask(other, &["SCRIPT", "LOAD", "return 1"]);
     let load = |number| {
@@ -80,13 +80,13 @@ fn idle_connections_keep_no_long_words(connect: &impl Fn() -> Redis) {
     for (words, why) in [
         (&["CLIENT", "SETNAME", &long][..], "at most 1024 bytes"),
         (&["HELLO", "2", "SETNAME", &long], "at most 1024 bytes"),
-        (&["GET", &long], "a key has"),
-        (&["WATCH", &long], "a key has"),
+        (&["GET", &long], "a key must be"),
+        (&["WATCH", &long], "a key must be"),
         (&["BLPOP", "list", &long], "32 KiB"),
-        (&["KEYS", &long], "a pattern has"),
-        (&["SCAN", "0", "MATCH", &long], "a pattern has"),
-        (&["SSCAN", "set", "0", "MATCH", &long], "a pattern has"),
-        (&["CONFIG", "GET", &long], "a pattern has"),
+        (&["KEYS", &long], "a pattern must be"),
+        (&["SCAN", "0", "MATCH", &long], "a pattern must be"),
+        (&["SSCAN", "set", "0", "MATCH", &long], "a pattern must be"),
+        (&["CONFIG", "GET", &long], "a pattern must be"),
     ] {
         for idle in &mut [(); 7].map(|()| connect()) {
             refused(idle, words, why);

@@ -291,8 +291,8 @@ fn bad_input_is_refused_and_nothing_moves() {
         );
         dev.ok(&["ring", "unstage"]);
     }
-    is_bad(&dev, "put default k v --sites 3", "sites is 1 to 2");
-    is_bad(&dev, "get default k --sites 3", "sites is 1 to 2");
+    is_bad(&dev, "put default k v --sites 3", "sites must be 1 to 2");
+    is_bad(&dev, "get default k --sites 3", "sites must be 1 to 2");
     is_bad(&dev, "bucket create b --n 2", "placement");
     is_bad(&dev, "bucket create b --placement none", "no placement");
     is_bad(

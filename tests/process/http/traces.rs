@@ -160,7 +160,7 @@ fn a_collector_that_hangs_and_then_dies_holds_up_no_request_and_no_stop() {
     wait_until("the log names the collector", || {
         read(1);
         let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-        log.contains("the collector takes no traces")
+        log.contains("the collector is not accepting traces")
     });
     dev.node("stop", 1);
 }

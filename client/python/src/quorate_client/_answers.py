@@ -44,7 +44,7 @@ def error_of(refusal: Json) -> QuorateError:
 def _of_proxy(address: Address, reply: Reply) -> QuorateError:
     kind = reply.header(b"content-type") or "no content type"
     text = (
-        f"{address} does not answer as a Quorate node does: status {reply.status}, {kind}, "
+        f"{address} did not respond like a Quorate node: status {reply.status}, {kind}, "
         f"{reply.body[:60]!r}. Check the address, and any proxy in front of the node"
     )
     if reply.status in (502, 503, 504):

@@ -60,7 +60,7 @@ class Parameters:
         for name, value in (*zip(self._positional, args, strict=False), *kwargs.items()):
             classes = self._classes.get(name)
             if classes is None:
-                raise invalid(f"`{name}` is none of the parameters {', '.join(self._classes)}")
+                raise invalid(f"`{name}` is not one of the parameters {', '.join(self._classes)}")
             if not isinstance(value, classes) or (type(value) is bool and bool not in classes):
                 expected = " or ".join(it.__name__ for it in classes if it is not Omitted)
                 raise invalid(f"`{name}` must be {expected}, not {type(value).__name__}")
@@ -101,7 +101,7 @@ def to_bytes(data: Data) -> bytes:
 def to_body(value: Data) -> bytes:
     body = to_bytes(value)
     if len(body) > _BODY_BYTES_MAX:
-        raise invalid(f"a value has at most {_BODY_BYTES_MAX} bytes")
+        raise invalid(f"a value must be at most {_BODY_BYTES_MAX} bytes")
     return body
 
 

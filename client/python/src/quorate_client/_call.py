@@ -93,7 +93,7 @@ class Request:
         op_id = self.op_id if is_retried(last) and not self.has_read else None
         # That holds only for the last attempt.
         why = str(last).replace("; nothing was applied", "")
-        advice = f"Repeat it with again={op_id!r}" if op_id else "Read before you repeat it"
+        advice = f"Retry it with again={op_id!r}" if op_id else "Read the key before you retry"
         error = UnknownOutcome(f"the write may or may not have been applied: {why}. {advice}")
         error.op_id = op_id
         error.limit = last.limit

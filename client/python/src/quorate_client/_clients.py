@@ -62,7 +62,7 @@ class _Base:
             random.SystemRandom().shuffle(addresses)
         token = token.strip()
         if not token or not is_header(token):
-            raise InvalidArgument("that is no token; `quorate tls token` makes one")
+            raise InvalidArgument("invalid token; create one with `quorate tls token`")
         discover = discover and not any(address.path for address in addresses)
         config = Config(addresses, token, _tls(addresses, ca), timeout, site, discover, max_connections)
         self._cluster = Cluster(config, self._running_loop)

@@ -161,6 +161,6 @@ class Cluster:
         node.avoid(math.inf)
         if node.is_given and not self._config.site:
             self.mixed_sites = (
-                f"the addresses are of several sites: {node.address} is in {site!r}, not in {self.site!r}; "
+                f"the addresses span several sites: {node.address} is in {site!r}, not in {self.site!r}; "
                 "nothing was applied. Give the addresses of one site, or choose one with `site`"
             )

@@ -39,7 +39,7 @@ class Address(NamedTuple):
                 port = url.port or (443 if url.scheme == "https" else 80)
                 authority = url.netloc.lower().replace(url.hostname, host, 1)
                 return cls(url.scheme, host, port, authority, quote(url.path.rstrip("/"), safe="/%"))
-        raise InvalidArgument(f"{text!r} is no address of a node, such as http://127.0.0.1:8400")
+        raise InvalidArgument(f"{text!r} is not a node address such as http://127.0.0.1:8400")
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.authority}{self.path}"
@@ -194,7 +194,7 @@ class Connection:
             try:
                 parser.feed_data(data)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-                raise ConnectionError(f"the answer is not HTTP: {error}") from None
+                raise ConnectionError(f"the response is not HTTP: {error}") from None
         headers = {name.lower(): value for name, value in fields.items()}
         status = parser.get_status_code()
         if events == ["begin", "end"] and status >= 200:
@@ -202,9 +202,9 @@ class Connection:
             has_more = self._tls is not None and self._incoming.pending > 0
             self.is_reusable = parser.get_http_version() == "1.1" and not is_closing and not has_more
         elif "end" in events:
-            raise ConnectionError("the request has more than one answer")
+            raise ConnectionError("received more than one response to a request")
         elif not chunks or b"content-length" in headers or b"transfer-encoding" in headers:
-            raise ConnectionError("the connection was closed before the end of the answer")
+            raise ConnectionError("the connection was closed before the end of the response")
         return Reply(status, headers, b"".join(chunks))
 
 

@@ -475,11 +475,11 @@ def _keep_content_type(put: Request, got: Got) -> None:
 
 def _name_member(options: WriteOptions, member: Data) -> None:
     if "sort" in options:
-        raise invalid("the member is the sort key, so give no `sort`")
+        raise invalid("the member is used as the sort key, so omit `sort`")
     options["sort"] = member
 
 
 def _tag(context: str) -> str:
     if not is_header(context):
-        raise invalid(f"{context!r} is no context")
+        raise invalid(f"{context!r} is not a valid context")
     return f'"{context}"'

@@ -84,7 +84,7 @@ class Lock:
             return False
         if time.monotonic() > sent + self._lease / 2:
             # The answer has come so late that the lease may end before a renewal.
-            raise Unavailable("taking the lock took over half of its lease; choose a longer lease")
+            raise Unavailable("acquiring the lock took over half of its lease; choose a longer lease")
         self.token = self._version
         self._sent = sent
         return True
@@ -166,8 +166,8 @@ class Lock:
 
     def _raise_if_lost(self) -> None:
         if self._was_lost:
-            why = self._failure or "its lease was over"
+            why = self._failure or "its lease had expired"
             raise LockLost(
                 f"the lock {self._key!r} may have been lost, because it was not renewed or released ({why}); "
-                "check what its block did"
+                "check the work done under the lock"
             ) from self._failure

@@ -158,7 +158,7 @@ def _refuse_repeats(writes: list[Json]) -> None:
         name = to_bytes(write["key"]), to_bytes(write.get("sort", ""))
         if name in seen:
             raise invalid(
-                f"the key {write['key']!r} is given twice, and the writes of one call have no order"
+                f"the key {write['key']!r} is given twice; writes are unordered, so keys must be unique"
             )
         seen.add(name)
 

@@ -103,7 +103,7 @@ class Queue:
         needed = min(max(timer.timeout / 5, 3 * self._slowest), at_arrival / 2)
         if not ticket.is_set or timer.left() < needed:
             error = Unavailable(
-                "the call timed out in the client's queue; nothing was applied. Check that the nodes answer, "
+                "the call timed out in the client's queue; nothing was applied. Check that the nodes are up, "
                 "make fewer calls at once, or raise `timeout` or `max_connections`"
             )
             raise coded(error, "overloaded")

@@ -143,7 +143,7 @@ class Attempts:
         answers = [error for error in errors if error.code not in _UNANSWERED]
         if not answers:
             tried = "; ".join(f"{node.address}: {error}" for node, error in self._failures.items())
-            return Unavailable(f"no node has answered ({tried}). Check the addresses, and that the nodes run")
+            return Unavailable(f"no node responded ({tried}). Check the addresses and that the nodes are up")
         return InvalidArgument(str(answers[-1])) if answers[-1].code == "wrong_site" else answers[-1]
 
     def _needs_discovery(self) -> bool:

@@ -94,7 +94,7 @@ class Timer:
         result = yield step
         if os.getpid() != pid:
             # Greenlets survive a fork. This copy must not read the answer to its parent's request.
-            raise RuntimeError("this call began before a fork, and goes on only in the parent process")
+            raise RuntimeError("this call began before a fork, and continues only in the parent process")
         late = time.monotonic() - due
         if late > 0:
             self._deadline += late

@@ -205,16 +205,17 @@ impl AccessTable {
             )
         } else if principal.role < right.role {
             let role = principal.role.as_str();
-            format!("this needs the role {needed}; {user:?} has the role {role}")
+            format!("this request needs the role {needed}; {user:?} has the role {role}")
         } else if let Resource::Bucket(bucket) = right.resource {
             let bucket: String = bucket.chars().take(BUCKET_NAME_BYTES_MAX).collect();
             format!(
-                "{user:?} has no grant to {needed} bucket {bucket:?}; an administrator gives it with \
-                 `quorate access grant`"
+                "{user:?} has no grant to {needed} bucket {bucket:?}; an administrator can add \
+                 one with `quorate access grant`"
             )
         } else {
             format!(
-                "this needs the role {needed} for the whole cluster; {user:?} has a scoped credential"
+                "this request needs the role {needed} for the whole cluster; {user:?} has a \
+                 scoped credential"
             )
         };
         Err(ErrorBody::new(ErrorCode::Denied, message))
@@ -284,7 +285,7 @@ impl AccessTable {
                     rules.revoked_users.insert(user.clone());
                 }
                 Subject::Credential(CredentialId::None) => {
-                    return Err(invalid("that is no credential"));
+                    return Err(invalid("invalid credential id"));
                 }
                 Subject::Credential(id) => {
                     rules.revoked_credentials.insert(*id);
@@ -299,7 +300,8 @@ impl AccessTable {
         }
         if rules.grants.values().flat_map(patterns).count() > PATTERNS_MAX {
             return Err(conflict(&format!(
-                "all grants together have at most {PATTERNS_MAX} patterns. Use prefixes, or remove grants"
+                "all grants together are limited to {PATTERNS_MAX} patterns. Use prefixes, or \
+                 remove grants"
             )));
         }
         if rules.revoked_users.len() + rules.revoked_credentials.len() > REVOCATIONS_MAX {
@@ -330,8 +332,8 @@ pub(crate) fn check_self_revocation(
     };
     if is_own {
         return Err(invalid(&format!(
-            "this request is sent as {subject}, so it would lock you out. If you mean that, use \
-             `quorate access revoke --yes`"
+            "this request is authenticated as {subject}, so the revocation would lock you out. \
+             To proceed anyway, use `quorate access revoke --yes`"
         )));
     }
     Ok(())
@@ -361,14 +363,14 @@ fn check_user(user: &str) -> Result<(), ErrorBody> {
         return Ok(());
     }
     Err(invalid(&format!(
-        "a user's name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+        "a user name must be 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
     )))
 }
 
 fn check_grant(grant: &Grant) -> Result<(), ErrorBody> {
     if patterns(grant).count() > GRANT_PATTERNS_MAX {
         return Err(invalid(&format!(
-            "a grant has at most {GRANT_PATTERNS_MAX} patterns"
+            "a grant can have at most {GRANT_PATTERNS_MAX} patterns"
         )));
     }
     let is_pattern =
@@ -376,7 +378,7 @@ fn check_grant(grant: &Grant) -> Result<(), ErrorBody> {
     match patterns(grant).find(|text| !is_pattern(text)) {
         None => Ok(()),
         Some(text) => Err(invalid(&format!(
-            "a pattern is a bucket's name, or a prefix with one `*` at its end, not {:?}",
+            "a pattern must be a bucket name, or a prefix with one `*` at its end, not {:?}",
             format!("{text:.80}")
         ))),
     }

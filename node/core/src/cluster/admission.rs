@@ -39,8 +39,8 @@ impl Cluster {
         }
         let name = self.name(self.me);
         let message = format!(
-            "{name} is not admitted to the cluster; nothing was applied. Ask another node, or run quorate \
-             ring stage join {name}"
+            "{name} has not been admitted to the cluster; nothing was applied. Try another node, \
+             or run quorate ring stage join {name}"
         );
         Err(ErrorBody::overloaded(Limit::Draining, message))
     }

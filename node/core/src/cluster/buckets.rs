@@ -189,7 +189,7 @@ pub struct Catalogue {
 
 /// The error for an encoded catalogue that is damaged, or has a format unknown to this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a bucket catalogue this release can read")]
+#[error("the bucket catalogue is corrupt or has an unsupported format")]
 pub struct BadCatalogue;
 
 fn default_info(name: &str) -> BucketInfo {
@@ -367,7 +367,7 @@ impl Catalogue {
             ErrorBody::new(
                 ErrorCode::UnknownBucket,
                 format!(
-                    "there is no bucket {:?}; make it with `quorate bucket create`",
+                    "there is no bucket {:?}; create it with `quorate bucket create`",
                     truncate_name(name)
                 ),
             )
@@ -482,7 +482,7 @@ impl Catalogue {
         if self.entries.contains_key(name) {
             return Err(ErrorBody::new(
                 ErrorCode::Conflict,
-                format!("bucket {name:?} exists; change it with `quorate bucket set`"),
+                format!("bucket {name:?} already exists; change it with `quorate bucket set`"),
             ));
         }
         self.check_room()?;
@@ -513,7 +513,7 @@ impl Catalogue {
     /// Fails if there is no room for another bucket. Hidden contents count as buckets.
     fn check_room(&self) -> Result<(), ErrorBody> {
         if self.by_id.len() >= BUCKETS_MAX {
-            let message = format!("a cluster has at most {BUCKETS_MAX} buckets");
+            let message = format!("a cluster can have at most {BUCKETS_MAX} buckets");
             return Err(ErrorBody::overloaded(Limit::Buckets, message));
         }
         Ok(())
@@ -528,7 +528,9 @@ impl Catalogue {
         let default = self.find(DEFAULT_BUCKET)?.info;
         let name = match (&options.placement, options.n) {
             (Some(_), Some(_)) => {
-                return Err(invalid("a bucket has an n or a placement, not both"));
+                return Err(invalid(
+                    "specify either n or a placement for a bucket, not both",
+                ));
             }
             (None, Some(_)) if ring.has_several_sites() => {
                 return Err(invalid(
@@ -573,7 +575,7 @@ impl Catalogue {
         let bucket = self.find_served(name)?;
         check_index(&bucket.info, index)?;
         if let Ok(IndexInfo { name: taken, .. }) = bucket.index(&index.name) {
-            let message = format!("bucket {name:?} has an index {taken:?} already");
+            let message = format!("bucket {name:?} already has an index {taken:?}");
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         let mut info = Arc::unwrap_or_clone(bucket.info);
@@ -643,7 +645,8 @@ impl Catalogue {
             || options.placement.as_ref().is_some_and(is_elsewhere)
         {
             return Err(invalid(format!(
-                "only a staged ring change moves the replicas of a bucket; {name:?} has n={}",
+                "changing a bucket's replication requires a staged ring change (`quorate ring \
+                 stage bucket`); {name:?} has n={}",
                 info.n
             )));
         }
@@ -675,7 +678,7 @@ impl Catalogue {
     pub fn drop_bucket(&mut self, name: &str) -> Result<BucketInfo, ErrorBody> {
         let info = Arc::unwrap_or_clone(self.find_served(name)?.info);
         if name == DEFAULT_BUCKET {
-            return Err(invalid("the bucket \"default\" always exists"));
+            return Err(invalid("the bucket \"default\" cannot be dropped"));
         }
         if mode::of(&info).numbers_versions {
             self.history.record_drop(name);

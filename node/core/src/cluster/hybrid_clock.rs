@@ -72,14 +72,14 @@ struct BoundWrite {
     ms: u64,
 }
 
-const WHY_NO_TIME: &str = "this request depends on the time, and no majority of the nodes has \
-    confirmed this node's clock since it started: they are out of reach, or their clocks differ by \
-    more than a second";
+const WHY_NO_TIME: &str = "this request needs cluster time, but this node has not synchronized \
+     its clock with a majority of the nodes since it started: they are unreachable, or their \
+     clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn unknown_time_error() -> ErrorBody {
     let message =
-        format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
+        format!("{WHY_NO_TIME}; nothing was applied. Try another node, or correct the clocks");
     ErrorBody::overloaded(Limit::ClocksCompared, message)
 }
 
@@ -93,10 +93,12 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(WHY_NO_TIME),
         Limit::ClockSkew => Some(
-            "the clocks of a majority of nodes do not agree on the time, and the last write wins \
-             in this bucket",
+            "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
+             agrees on the time",
         ),
-        Limit::StampLease => Some("the next stamps are not durable yet"),
+        Limit::StampLease => {
+            Some("this node is still reserving its next range of timestamps on disk")
+        }
         _ => None,
     }
 }

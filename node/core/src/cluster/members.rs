@@ -118,7 +118,7 @@ impl Cluster {
         let applicant =
             known.is_none_or(|known| known.applicant) || self.config.removed.contains(&member.id);
         if known.is_none() && self.pending_members.len() >= MEMBERS_MAX {
-            let message = format!("{MEMBERS_MAX} nodes already wait to enter the ring");
+            let message = format!("{MEMBERS_MAX} nodes are already waiting to join the ring");
             return Err(ErrorBody::overloaded(Limit::Members, message));
         }
         let known = known.map_or(0, |known| known.version);
@@ -146,8 +146,8 @@ impl Cluster {
     ) -> Result<(), ErrorBody> {
         if known.site != asks.site {
             let message = format!(
-                "{} is in site {}, not {}: correct its setting. To change its site, a node leaves, \
-                 and joins under another name",
+                "{} is in site {}, not {}: correct its site setting. To move a node to another \
+                 site, remove it from the ring and join it under a new name",
                 known.name, known.site, asks.site
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
@@ -160,8 +160,8 @@ impl Cluster {
             let name = &known.name;
             let says = &asks.address;
             let message = format!(
-                "{name} is up at {at}: stop it there before it starts at {says}, or give this node \
-                 another name"
+                "{name} is up at {at}: stop that process before starting it at {says}, or give \
+                 this node another name"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
@@ -323,8 +323,8 @@ impl Cluster {
         let id = NodeId::of_name(name);
         if self.is_seen_alive(id) || id == self.me {
             let message = format!(
-                "{name} is not in the ring, and is up: stop it, and say so again once \
-                 cluster status shows it down"
+                "{name} is not in the ring, but is still up: stop it, and repeat this command \
+                 once cluster status shows it down"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
@@ -332,7 +332,7 @@ impl Cluster {
             let since = LastHeard::now(self.now.mono);
             let version = pending.version.saturating_add(1);
             if !self.apply_removal(out, pending.member, version, since) {
-                let message = "too many nodes were forgotten lately";
+                let message = "too many pending nodes were removed recently; try again later";
                 return Err(ErrorBody::overloaded(Limit::Members, message));
             }
             self.broadcast_members(out);

@@ -45,7 +45,10 @@ impl SiteScope {
                 } else {
                     "1".to_owned()
                 };
-                let message = format!("sites is {range} for bucket {:?}, not {count}", bucket.name);
+                let message = format!(
+                    "sites must be {range} for bucket {:?}, not {count}",
+                    bucket.name
+                );
                 Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
             }
         }

@@ -401,9 +401,10 @@ impl HeldCopy {
     ) -> Option<Fate> {
         Some(Fate::Keep(match verdict {
             Verdict::Durable if self.versions.is_confirmed_by(clock) => return None,
-            Verdict::Durable | Verdict::Stored => {
-                HandoffOutcome::Failed(from, "its disk lacks versions that were sent".to_owned())
-            }
+            Verdict::Durable | Verdict::Stored => HandoffOutcome::Failed(
+                from,
+                "it has not stored all the versions that were sent".to_owned(),
+            ),
             Verdict::Failed(why) => HandoffOutcome::Failed(from, why),
             Verdict::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
                 return Some(Fate::Quarantine);

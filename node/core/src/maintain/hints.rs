@@ -229,13 +229,13 @@ impl Hints {
                 HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
                 HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
                 HandoffOutcome::TimedOut(node) => {
-                    destination.back_off(cx, *node, "does not answer");
+                    destination.back_off(cx, *node, "is not responding");
                 }
                 HandoffOutcome::Overloaded(node, limit) => {
-                    destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));
+                    destination.back_off(cx, *node, &format!("reports: limit {limit} is reached"));
                 }
                 HandoffOutcome::Failed(node, why) => {
-                    destination.back_off(cx, *node, &format!("says: {why}"));
+                    destination.back_off(cx, *node, &format!("reports: {why}"));
                 }
             }
         }
@@ -345,7 +345,7 @@ impl Destination {
                 return chosen;
             }
             match recipients(cx.cluster, record_key, Some(owner)) {
-                None => "its bucket is not known here yet".clone_into(&mut self.trouble),
+                None => "this node does not know the bucket yet".clone_into(&mut self.trouble),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {

@@ -68,7 +68,7 @@ impl GcReadiness {
             Self::Rebuilding => "is rebuilding, or has just been started",
             Self::Away => "was out of the ring and may hold old data",
             Self::Hints => "holds hints",
-            Self::Behind => "was asked by another at the same time",
+            Self::Behind => "received a concurrent request from another node",
         }
     }
 }

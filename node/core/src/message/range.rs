@@ -264,13 +264,13 @@ pub enum PageRefusal {
 impl fmt::Display for PageRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Busy => "reads too many ranges at once",
-            Self::Incomplete => "may lack records",
-            Self::Gap => "has lost records with a damaged block",
-            Self::NotVoting => "does not vote yet",
-            Self::IndexBuilding => "builds the index",
-            Self::NoLog => "has no log yet",
-            Self::LogTrimmed => "has trimmed its log",
+            Self::Busy => "too many concurrent range reads",
+            Self::Incomplete => "may be missing records",
+            Self::Gap => "has lost records in a corrupt block",
+            Self::NotVoting => "is not a voting replica yet",
+            Self::IndexBuilding => "is still building the index",
+            Self::NoLog => "has no feed log yet",
+            Self::LogTrimmed => "has trimmed its feed log",
             Self::Unreadable(reason) => reason,
         })
     }

@@ -98,7 +98,8 @@ impl Parts {
         cluster.forget_node(out, name)?;
         let mut answer = self.rebalance.ring_status(&shared.cx());
         answer.forgotten = true;
-        answer.note = format!("{name} was not in the ring and is forgotten");
+        answer.note =
+            format!("{name} was not in the ring and has been removed from the member list");
         let response = Response::RingChange(Box::new(answer));
         shared.cx().reply(origin, response);
         Ok(())

@@ -104,7 +104,7 @@ impl Repairs {
                 out,
                 replica,
                 waiter,
-                Some("limit repairs of the coordinator"),
+                Some("the coordinator has too many read repairs in progress"),
             );
             return;
         }
@@ -126,7 +126,7 @@ impl Repairs {
                     out,
                     replica,
                     old.waiting,
-                    Some("versions of one dot differ"),
+                    Some("different versions have the same dot"),
                 );
             }
         }
@@ -193,7 +193,7 @@ impl Repairs {
                 out,
                 to,
                 rpc,
-                &Verdict::Failed("no replica any more".to_owned()),
+                &Verdict::Failed("no longer a replica".to_owned()),
             );
         }
         let again = cluster.now.mono + rpc_timeout;
@@ -214,7 +214,7 @@ impl Repairs {
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));
-            notify_waiters(out, node, repair.waiting, Some("no answer"));
+            notify_waiters(out, node, repair.waiting, Some("no response"));
         }
     }
 

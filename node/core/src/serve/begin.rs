@@ -202,9 +202,9 @@ pub(crate) fn begin(
             cx.reply(origin, Response::Ring(reply));
             Ok(())
         }
-        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
-            Err(invalid("the ring and the buckets are changed elsewhere"))
-        }
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => Err(invalid(
+            "configuration changes cannot be handled as data requests",
+        )),
     }
 }
 
@@ -305,7 +305,7 @@ fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: Buck
         return cx.refuse_stale_epoch(from, rpc);
     }
     let message =
-        "the bucket was dropped and created again, or swapped; nothing was applied. Try again";
+        "the bucket was dropped and recreated, or swapped; nothing was applied. Try again";
     let error = ErrorBody::new(ErrorCode::Unavailable, message);
     cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
 }

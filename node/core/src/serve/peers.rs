@@ -44,7 +44,7 @@ pub(crate) fn merge_from_peer(
         }
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
-            let verdict = Verdict::Failed("the record arrived damaged".to_owned());
+            let verdict = Verdict::Failed("the record was corrupt on arrival".to_owned());
             cx.out
                 .send(from, Class::Data, Message::Replicated { id, verdict });
         }

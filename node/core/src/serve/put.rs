@@ -203,8 +203,8 @@ impl WriteOp {
         }
         if self.write.timing.retry || !self.may_skip_read() || self.reads_like_get() {
             if !self.start_read(cx) {
-                let message = "too few replicas are within reach for the read that this write begins \
-                               with; nothing was applied";
+                let message = "this write must read the key first, but too few replicas are \
+                     reachable; nothing was applied";
                 let error = ErrorBody::new(ErrorCode::Unavailable, message);
                 cx.out
                     .notify(self.handle, Notice::Read(ReadOutcome::Failed(error)));

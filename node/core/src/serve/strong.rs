@@ -78,8 +78,8 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     let count = short.owners.len();
     let key = &record_key;
     let message = format!(
-        "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
-         reach: {}); nothing was applied. {}",
+        "{} reaches {} of {count} replicas of key {key}, but a majority is needed \
+         (unreachable: {}); nothing was applied. {}",
         cx.cluster.name(cx.cluster.me),
         up.len(),
         cx.cluster.names(down).join(", "),

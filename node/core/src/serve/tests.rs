@@ -189,7 +189,11 @@ fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
         panic!("one copy is too few");
     };
     let says = |why| error.message.matches(why).count() == 1;
-    assert!(says(": disk_full") && says(": silent"), "{}", error.message);
+    assert!(
+        says(": disk_full") && says(": no response"),
+        "{}",
+        error.message
+    );
 }
 
 #[test]

@@ -105,7 +105,7 @@ pub(crate) fn validate(
 ) -> Result<ValidWrite, ErrorBody> {
     match (arrival, &request.value) {
         (Arrival::Put, None) => return Err(invalid("a put needs a value")),
-        (Arrival::Delete, Some(_)) => return Err(invalid("a delete has no value")),
+        (Arrival::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
         _ => {}
     }
     let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
@@ -123,16 +123,16 @@ pub(crate) fn validate(
             return Err(unsorted_bucket_error(&bucket));
         }
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
-            return Err(invalid("the member of a set has the empty value"));
+            return Err(invalid("a set member cannot have a value"));
         }
     }
     if request.content_type.is_some() && (request.update != Update::Set || request.value.is_none())
     {
-        return Err(invalid("only a put has a content type"));
+        return Err(invalid("only a put can have a content type"));
     }
     if request.update == Update::Renew {
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
-            return Err(invalid("a renewal takes no value"));
+            return Err(invalid("a ttl renewal cannot have a value"));
         }
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
             return Err(invalid("a key without a value cannot be renewed"));
@@ -146,7 +146,7 @@ pub(crate) fn validate(
         }
     }
     let id = request.op_id[..].try_into();
-    let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
+    let id = id.map_err(|_| invalid("an operation id must be 16 bytes long"))?;
     let context = match &request.context {
         Some(sealed) => decode_context(cx, &record_key, sealed)
             .map_err(|error| swapped_error(cx, request, &record_key, sealed).unwrap_or(error))?,
@@ -220,19 +220,19 @@ fn validate_eventual(
     if request.if_version.is_some() {
         return Err(mode::bucket_error(
             info,
-            "is not strong: it knows no versions, so no if_version",
+            "is not strong, so it has no version numbers and does not support if_version",
         ));
     }
     let is_blind = request.blind && request.context.is_none() && request.value.is_none();
     if is_blind && !rules.takes_blind_deletes {
-        let why =
-            "deletes only what was read, so a blind delete would remove nothing: leave out blind";
+        let why = "deletes only versions that were read, so a blind delete would remove nothing: omit \
+             blind";
         return Err(mode::bucket_error(info, why));
     }
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize {
         return Err(invalid(format!(
-            "a value in bucket {:?} has at most {} bytes, not {size}",
+            "a value in bucket {:?} must be at most {} bytes, not {size}",
             info.name, info.value_bytes_max
         )));
     }
@@ -288,7 +288,9 @@ fn validate_strong(
     }
     let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });
     if is_from_client && matches!(request.update, Update::Read | Update::Expire) {
-        return Err(invalid("clients read with a get"));
+        return Err(invalid(
+            "this update type is internal; use a get to read a key",
+        ));
     }
     let update = strong::update_of_request(&parts.bucket.info, request)?;
     let condition = strong::condition_of_request(request, &parts.context)?;
@@ -350,7 +352,7 @@ pub(crate) fn resolve_key(
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
         return Err(invalid(format!(
-            "a key is 1 to {KEY_BYTES_MAX} bytes long, not {length}"
+            "a key must be 1 to {KEY_BYTES_MAX} bytes long, not {length}"
         )));
     }
     let bucket = cx.cluster.catalogue.find(bucket)?;
@@ -367,7 +369,7 @@ pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
     if sort.len() > SORT_BYTES_MAX {
         let length = sort.len();
         return Err(invalid(format!(
-            "a sort key is at most {SORT_BYTES_MAX} bytes long, not {length}"
+            "a sort key must be at most {SORT_BYTES_MAX} bytes long, not {length}"
         )));
     }
     Ok(())
@@ -376,8 +378,8 @@ pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
 /// Returns the error for a request about items in a bucket that has none.
 pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
-        "bucket {:?} is not sorted: it has no sort keys, items or sets. Make one that has with \
-         `quorate bucket create NAME --sorted`",
+        "bucket {:?} is not sorted: it has no sort keys, items or sets. Create a sorted bucket \
+         with `quorate bucket create NAME --sorted`",
         bucket.info.name
     ))
 }
@@ -392,7 +394,7 @@ pub(crate) fn session_clock(
     if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
         return Err(invalid(format!(
-            "a get brings at most {SEEN_MAX} contexts, not {count}"
+            "a get accepts at most {SEEN_MAX} contexts, not {count}"
         )));
     }
     let mut seen = Clock::new();
@@ -420,8 +422,8 @@ pub(crate) fn decode_context(
 /// Returns the error for a request that names a quorum in a strong bucket.
 pub(crate) fn quorum_options_error(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
-        "bucket {:?} is strong: a majority of the replicas decides, so there are no quorum options \
-         (r, pr, w, pw, sloppy, sites)",
+        "bucket {:?} is strong and always uses a majority of the replicas, so it accepts no \
+         quorum options (r, pr, w, pw, sloppy, sites)",
         bucket.info.name
     ))
 }

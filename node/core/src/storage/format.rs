@@ -116,16 +116,16 @@ impl Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CorruptRecord {
     /// Too short, or without the magic byte.
-    #[error("the bytes are no record")]
+    #[error("the data is not a valid record")]
     NotARecord,
     /// The record's format version is unknown: the record is damaged, or a newer release wrote it.
-    #[error("the record has format {0}; this release knows {RECORD_VERSION}")]
+    #[error("the record has format {0}; this release supports {RECORD_VERSION}")]
     UnknownVersion(u8),
     /// The checksum or the hash of a piece does not match: the record is damaged, or belongs to another key.
-    #[error("the record's checksum does not fit its content and key")]
+    #[error("the record's checksum does not match its content and key")]
     Checksum,
     /// The checksum matches, but the content is invalid.
-    #[error("the record's checksum fits but its content is malformed")]
+    #[error("the record's checksum matches, but its content is malformed")]
     Malformed,
 }
 

@@ -98,7 +98,7 @@ impl Gap {
     pub fn check_absent(self, object_key: &[u8]) -> Result<(), Unreadable> {
         let token = token_of(object_key);
         if self.overlaps(token, token) && self.affects(bucket_of(object_key)) {
-            let reason = "the record may have been in a damaged block".to_owned();
+            let reason = "the record may have been in a corrupt block".to_owned();
             return Err(Unreadable { reason });
         }
         Ok(())

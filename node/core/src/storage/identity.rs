@@ -81,10 +81,10 @@ pub enum IdentityError {
         expected: u128,
     },
     /// The stored identity is damaged.
-    #[error("the identity record of this data directory is damaged")]
+    #[error("the identity record of this data directory is corrupt")]
     Damaged,
     /// A newer release wrote the stored identity, in this format version.
-    #[error("this data directory has identity format {0}; this release knows {VERSION}")]
+    #[error("this data directory has identity format {0}; this release supports {VERSION}")]
     NewerFormat(u16),
 }
 

@@ -27,7 +27,8 @@ pub fn join(mut replies: Vec<Reply>, joined: Joined, writes: bool) -> Reply {
             && writes
             && some_changed
         {
-            let message = format!("UNKNOWN some of the keys may have changed. One said: {error}");
+            let message =
+                format!("UNKNOWN some of the keys may have changed. One key failed with: {error}");
             return Reply::Error(message);
         }
         return error;

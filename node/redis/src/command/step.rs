@@ -171,7 +171,7 @@ impl KeyCommand {
                 return Reply::flag(false);
             }
             let Some(value) = Value::decode(&stored) else {
-                return Reply::error("the source looks like a collection, but is damaged");
+                return Reply::error("the source looks like a collection, but is corrupt");
             };
             entry.store(value);
             entry.expires_at_ms = expires_at_ms;

@@ -36,13 +36,13 @@ pub enum Damage {
     #[error("it is truncated")]
     Truncated,
     /// The bytes are not those that the server wrote.
-    #[error("it is damaged: the checksum does not match")]
+    #[error("it is corrupt: the checksum does not match")]
     Checksum,
     /// The named part breaks the rules of the format.
-    #[error("it is damaged: {0} is invalid")]
+    #[error("it is corrupt: {0} is invalid")]
     Invalid(&'static str),
     /// An entry has this type. Entries have no length, so it cannot be skipped.
-    #[error("it has an entry of the unknown type {0}, so it is damaged or from a newer server")]
+    #[error("it has an entry of the unknown type {0}, so it is corrupt or from a newer server")]
     UnknownType(u8),
     /// The input goes on after the checksum.
     #[error("more data follows its end, as in an append-only file")]

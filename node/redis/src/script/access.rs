@@ -126,7 +126,7 @@ impl Access {
                 )
             }
             Handler::Keyspace(_) | Handler::CrossKey => Err(refuse(
-                &format!("'{}' works on several", command.name),
+                &format!("'{}' uses several keys", command.name),
                 meter,
             )),
             Handler::Server(command) => Ok(self.without_key(command, rest)),
@@ -204,6 +204,7 @@ fn wrong_number() -> Reply {
 /// Ends a script that wants another key than its own.
 fn refuse(why: &str, meter: &mut Meter) -> Error {
     meter.stop(format!(
-        "ERR only one key changes at a time: a script has KEYS[1], but {why}; nothing was applied."
+        "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
+         was applied."
     ))
 }

@@ -132,7 +132,7 @@ impl Writer<'_> {
                 self.string(&text.as_bytes())?;
             } else {
                 let key =
-                    number(&key).ok_or_else(|| cannot("a key that is no number or string"))?;
+                    number(&key).ok_or_else(|| cannot("a key that is not a number or string"))?;
                 self.string(general(key, 14).as_bytes())?;
             }
             self.out.push(b':');

@@ -263,7 +263,7 @@ impl Natives<'_> {
             let mut running = running.borrow_mut();
             let run = running
                 .as_mut()
-                .ok_or_else(|| Error::runtime("no script runs"))?;
+                .ok_or_else(|| Error::runtime("no script is running"))?;
             let result = lua
                 .unpack_multi(args)
                 .and_then(|args| native(lua, run, args));

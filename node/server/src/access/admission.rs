@@ -44,9 +44,7 @@ const ALWAYS_ADMITTED: usize = 1_024;
 
 /// A port has no slot for another connection of this user.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "this node has no room for another connection of this user: close some, or use another node"
-)]
+#[error("this node cannot accept more connections from this user: close some, or use another node")]
 pub(crate) struct PortFull;
 
 /// Identifies a connection for as long as the process runs.

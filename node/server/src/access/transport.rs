@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use tokio::net::TcpStream;
 
 /// Why a request on an [exposed](Transport::Exposed) connection is refused, and what to do.
-pub(crate) const NEEDS_TLS: &str = "this node takes tokens without TLS only from loopback; nothing was \
-    applied. Use TLS on the same port (https:// or rediss://). If a proxy or a service mesh protects the \
-    traffic, set plaintext = true in node.toml";
+pub(crate) const NEEDS_TLS: &str = "this node accepts tokens without TLS only from loopback; \
+     nothing was applied. Use TLS on the same port (https:// or rediss://). If a proxy or a \
+     service mesh protects the traffic, set plaintext = true in node.toml";
 
 /// How the bytes of a connection travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

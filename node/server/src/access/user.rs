@@ -32,7 +32,7 @@ pub(crate) enum Proof {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadCredential {
     /// The token is malformed, forged, or signed with a key that this node does not trust.
-    #[error("that is no token of this cluster")]
+    #[error("the token is not valid for this cluster")]
     Foreign,
     #[error("the {0} has expired")]
     Expired(String),

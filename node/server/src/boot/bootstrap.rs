@@ -98,7 +98,7 @@ pub(super) fn discover_cluster(
         if ring.seed() != ring_seed(cluster) {
             // Only warn here: `identity::start` refuses this data directory later, before anything is
             // written.
-            tracing::warn!("the data directory is of another cluster");
+            tracing::warn!("the data directory belongs to another cluster");
         }
         let name = read_meta(config, engine, META_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
@@ -133,8 +133,9 @@ fn recover_from_peers(
     record: &MembershipFile,
 ) -> Result<Bootstrap, ServeError> {
     let dir = &config.data_dir;
-    tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is a \
-        member of the cluster: is the volume mounted? The node is rebuilt from the other members");
+    tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
+         a member of the cluster: is the volume mounted? The node will be rebuilt from the other \
+         members");
     let mut seed_addresses = joiner.seed_addresses.clone();
     seed_addresses.extend(
         record
@@ -164,7 +165,7 @@ fn adopt_welcome(
     welcome: Welcome,
 ) -> Result<Bootstrap, ServeError> {
     let strange = |error: &dyn std::fmt::Display| ServeError::NotJoined {
-        problems: vec![format!("the answer is invalid: {error}")],
+        problems: vec![format!("the response is invalid: {error}")],
     };
     let founding = Ring::from_bytes(&welcome.ring).map_err(|error| strange(&error))?;
     let cluster_config =

@@ -112,7 +112,7 @@ pub(super) fn boot(
         boot = identity.boot,
         rebuilding = identity.rebuilding,
         epoch = %ring.epoch(),
-        "the data directory is open"
+        "opened the data directory"
     );
     let options = Options {
         me: me.id,
@@ -191,7 +191,7 @@ fn establish_identity(
     let stored = engine.get(Table::Meta, META_IDENTITY_KEY);
     let unreadable = stored.is_err();
     if let Err(error) = &stored {
-        tracing::error!(%error, "the identity cannot be read; this directory gets a new one");
+        tracing::error!(%error, "cannot read the data directory's identity; assigning a new one");
     }
     let (identity, mut writes) = identity::start(
         stored.ok().flatten().as_deref(),
@@ -281,8 +281,12 @@ fn log_store_recovery(dir: &Path, opened: &Opened) {
         tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");
     }
     if let Some(amnesia) = &opened.amnesia {
-        tracing::error!(%dir, reason = amnesia.reason, "the store has lost acknowledged writes: \
-            this node does not count for reads until it has been rebuilt");
+        tracing::error!(
+            %dir,
+            reason = amnesia.reason,
+            "the store has lost acknowledged writes: this node does not count towards read \
+             quorums until it has been rebuilt"
+        );
     }
     if let Some(trimmed) = &opened.trimmed {
         tracing::warn!(%dir, ?trimmed, "the incomplete end of the journal was truncated");

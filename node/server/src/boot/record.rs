@@ -70,8 +70,8 @@ impl MembershipFile {
         // node is a member.
         if let Err(error) = write_durably(path, text.as_bytes(), 0o644) {
             let path = path.display();
-            tracing::warn!(%path, %error, "cannot record the members of the cluster: without its data \
-                directory, this node does not find them");
+            tracing::warn!(%path, %error, "cannot save the member list: if this node loses its \
+                 data directory, it will not find the other members");
         }
         self.text = Some(text);
     }

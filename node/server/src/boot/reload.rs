@@ -53,7 +53,7 @@ impl Reload {
     /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
     pub(super) async fn run(self, ended: CancellationToken) {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else {
-            tracing::warn!("SIGHUP cannot be watched: certificates are read at the start only");
+            tracing::warn!("cannot handle SIGHUP: certificates are loaded only at startup");
             return;
         };
         let this = Arc::new(self);
@@ -64,7 +64,8 @@ impl Reload {
                 Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
                 Err(error) => tracing::error!(
                     %error,
-                    "the reload failed: the old settings stay, and the readable ids in revoked_tokens count"
+                    "the reload failed: the previous settings remain in effect, but any valid \
+                     ids in revoked_tokens are revoked"
                 ),
             }
         }

@@ -275,7 +275,7 @@ async fn run_node(
     );
     let reason = until_stopped(&host, stop).await;
     http_tasks.stop(&stop.now).await;
-    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node stops");
+    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
@@ -307,7 +307,7 @@ async fn run_node(
         () = forced => false,
     };
     if !is_closed {
-        tracing::warn!("the disk is slow or hangs; the node stops without closing its store");
+        tracing::warn!("the disk is slow or hung; stopping without closing the store");
     }
     if let Some(tracer) = &host.tracer {
         // This blocks for a moment, but no request is left.
@@ -553,7 +553,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     tracing::info!(
         in_flight = host.requests_in_flight(),
         grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
-        "stopping; a second signal ends the node at once"
+        "stopping; send a second signal to exit immediately"
     );
     // The node is no longer ready, but still accepts requests, so that load balancers can notice
     // and send their requests elsewhere.
@@ -607,7 +607,7 @@ async fn handle_stop_signals(stop: Stop) {
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
     ) else {
-        tracing::warn!("signals cannot be watched: a graceful stop is not possible");
+        tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
         return;
     };
     for then in [Stop::gently, Stop::now] {

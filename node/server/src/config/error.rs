@@ -23,8 +23,8 @@ pub enum ServeError {
     Tls(#[from] TlsError),
     /// The certificate belongs to another node, or to a client.
     #[error(
-        "{} is the certificate of {role} {found:?}, the configuration is of node {name:?}: use the \
-         files of `quorate tls node --name {name}`",
+        "{} is the certificate of {role} {found:?}, but the configuration is for node {name:?}: \
+         use the files of `quorate tls node --name {name}`",
         path.display()
     )]
     WrongCertificate {
@@ -39,7 +39,7 @@ pub enum ServeError {
     },
     /// Other users may read a secret file.
     #[error(
-        "{} can be read by others than its owner (mode {mode:03o}): run chmod 600 on it",
+        "{} is accessible to other users (mode {mode:03o}): run chmod 600 on it",
         path.display()
     )]
     KeyIsOpen {
@@ -70,7 +70,7 @@ pub enum ServeError {
     /// The stored ring differs from the configuration.
     #[error(
         "the ring in {} differs from the configuration in: {}. The members of a running cluster \
-         cannot be changed in its files: restore the earlier settings",
+         cannot be changed by editing configuration files: restore the earlier settings",
         dir.display(),
         differences.join(", ")
     )]
@@ -82,9 +82,9 @@ pub enum ServeError {
     },
     /// The node was in another site when its data directory was made.
     #[error(
-        "{} belongs to site {was}, but the configuration says site {is}; nothing was changed. Set site = \
-         {was:?} again. To change its site, a node leaves the ring, and joins with a new name and an empty \
-         directory",
+        "{} belongs to site {was}, but the configuration says site {is}; nothing was changed. \
+         Set site = {was:?} again. To move a node to another site, remove it from the ring and \
+         join it with a new name and an empty directory",
         dir.display()
     )]
     OtherSite {
@@ -97,8 +97,8 @@ pub enum ServeError {
     },
     /// The store has failed.
     #[error(
-        "the store in {} failed: {reason}. Nothing was acknowledged since; check the disk, then \
-         start the node again",
+        "the store in {} failed: {reason}. No write was acknowledged after the failure; check \
+         the disk, then start the node again",
         dir.display()
     )]
     Store {
@@ -109,8 +109,8 @@ pub enum ServeError {
     },
     /// Neither the data directory nor the configuration names a cluster.
     #[error(
-        "{} is of no cluster yet: join one with --join HOST:PORT of any of its nodes, or found a new \
-         one with --bootstrap",
+        "{} belongs to no cluster yet: join one with --join HOST:PORT of any of its nodes, or \
+         create a new one with --bootstrap",
         dir.display()
     )]
     NoCluster {
@@ -120,9 +120,9 @@ pub enum ServeError {
     /// The data directory of a member is empty, and no other member knows the cluster.
     #[error(
         "{} is empty, but this node is a member of a cluster: is the volume mounted? No other \
-         member has answered with the ring{}. Mount the volume, start the members that have \
-         their data, or name one with --join HOST:PORT. If the data of all members is lost for \
-         good, remove {} on one of them: it then founds a new cluster",
+         member responded with the ring{}. Mount the volume, start the members that have their \
+         data, or name one with --join HOST:PORT. If the data of all members is permanently \
+         lost, remove {} on one of them: that node then creates a new cluster",
         dir.display(),
         format_problems(problems),
         record.display()
@@ -143,8 +143,8 @@ pub enum ServeError {
     },
     /// The node cannot listen on an address.
     #[error(
-        "cannot listen on {address}: {source}. Stop what listens there, or change `{key}` in the \
-         configuration"
+        "cannot listen on {address}: {source}. Stop the process that uses this address, or \
+         change `{key}` in the configuration"
     )]
     Bind {
         /// The address.
@@ -156,8 +156,8 @@ pub enum ServeError {
     },
     /// The limit of open files is too low.
     #[error(
-        "this process may open {limit} files, a node needs {needed}: raise the limit (`ulimit -Hn`, \
-         LimitNOFILE= of a systemd unit, --ulimit nofile= of a container)"
+        "this process may open {limit} files, but a node needs {needed}: raise the limit \
+         (`ulimit -Hn`, LimitNOFILE= of a systemd unit, --ulimit nofile= of a container)"
     )]
     FewFiles {
         /// The process's hard limit of open files.
@@ -169,7 +169,7 @@ pub enum ServeError {
     #[error("cannot start: {0}")]
     Start(io::Error),
     /// The system provides no random numbers.
-    #[error("the system provides no random numbers")]
+    #[error("the system's random number generator is unavailable")]
     NoRandomness,
 }
 

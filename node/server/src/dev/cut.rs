@@ -97,10 +97,12 @@ impl Cut {
             match Sides::read(&self.file) {
                 Ok(read) if read == *sides => {}
                 Ok(read) => {
-                    tracing::info!(sides = ?read.0, "`quorate dev` has changed the network");
+                    tracing::info!(sides = ?read.0, "`quorate dev` changed the simulated network partition");
                     *sides = read;
                 }
-                Err(error) => tracing::debug!(%error, "the network stays as it is"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot read the simulated partition");
+                }
             }
         }
         sides.are_separated(self.me, address)

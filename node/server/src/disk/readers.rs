@@ -210,7 +210,7 @@ impl Pool {
         let pool = self.clone();
         let builder = thread::Builder::new().name("reader".to_owned());
         if let Err(error) = builder.spawn(move || pool.run()) {
-            tracing::debug!(%error, "no further thread for reads");
+            tracing::debug!(%error, "cannot start another reader thread");
             let mut state = self.state();
             // Undo the counts for the thread that failed to start; the next `submit` tries again.
             // `waking` may already be zero, if another thread has consumed the wake-up.

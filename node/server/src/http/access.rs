@@ -105,8 +105,8 @@ impl HttpFrontend {
         let refuse = |message: &str| Err(unauthorized(message));
         let Some(given) = headers.get(header::AUTHORIZATION) else {
             return refuse(
-                "this needs the header `Authorization: Bearer TOKEN`; `quorate tls token` makes \
-                 tokens, and `quorate dev` writes one to its directory",
+                "this request needs the header `Authorization: Bearer TOKEN`; `quorate tls \
+                 token` creates tokens, and `quorate dev` writes one to its directory",
             );
         };
         let given = given.to_str().unwrap_or_default();

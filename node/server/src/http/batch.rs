@@ -252,11 +252,11 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let (head, body) = unused::parameters(request).await?.into_parts();
     let (body, _held) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
-        .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
+        .map_err(|error| HttpError::bad(format!("invalid batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
         web.host.metrics.count_limit_reached(Limit::BatchOperations);
         return Err(HttpError::bad(format!(
-            "a batch has at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
+            "a batch can have at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
         )));
     }
@@ -371,7 +371,10 @@ impl Results {
             | quorate_wire::Response::Maintenance(_)
             | quorate_wire::Response::RingChange(_)) => error_result(&ErrorBody::new(
                 ErrorCode::Internal,
-                format!("the node answered with message kind {}", other.kind()),
+                format!(
+                    "the node responded with unexpected message kind {}",
+                    other.kind()
+                ),
             )),
         };
         self.all.push(view::json_text(BatchResult {

@@ -24,7 +24,7 @@ const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn too_long_error() -> HttpError {
-    let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
+    let message = format!("the request body must be at most {BODY_BYTES_MAX} bytes");
     HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
         .with_header(header::CONNECTION, "close")
 }
@@ -69,7 +69,7 @@ async fn collect(
     };
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
+        let frame = frame.map_err(|_| HttpError::bad("the request body is truncated"))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else {
             continue;

@@ -164,7 +164,7 @@ async fn read_json_body<T: DeserializeOwned>(
     let (body, _held) = receive(web, &principal, &head.headers, body).await?;
     let json = if body.is_empty() { b"{}" } else { &body[..] };
     serde_json::from_slice(json)
-        .map_err(|error| HttpError::bad(format!("the body is wrong: {error}")))
+        .map_err(|error| HttpError::bad(format!("invalid request body: {error}")))
 }
 
 async fn send_bucket_request(

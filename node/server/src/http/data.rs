@@ -252,7 +252,7 @@ pub(super) async fn list_keys(
 
 /// Parses the parameter `cursor`, which is empty for the first page.
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, HttpError> {
-    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad("that is not a cursor"))?;
+    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad("invalid cursor"))?;
     Ok(cursor.as_bytes().clone())
 }
 

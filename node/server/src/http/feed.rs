@@ -99,7 +99,7 @@ pub(super) async fn follow(
     let target = KeyPath::from_uri(request.uri(), "/feed/")?;
     if target.key.is_some() || !matches!(&given.from[..], "" | "now") {
         return Err(HttpError::bad(
-            "a feed is of a whole bucket, from a cursor or with from=now: /feed/BUCKET",
+            "a feed covers a whole bucket (/feed/BUCKET), and the only valid value of from is now",
         ));
     }
     let last = headers
@@ -244,8 +244,8 @@ async fn send_events(
                 }
                 write_events(&mut text, &page).ok()?;
                 if page.stalled {
-                    let message =
-                        "some key lacks a majority on this node; reconnect to another one";
+                    let message = "this node cannot read a key from a majority of its replicas; reconnect \
+                         to another node";
                     next = Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
                     continue;
                 }

@@ -69,9 +69,10 @@ fn build_document() -> Value {
         "info": {
             "title": "Quorate",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Every node takes every request. An error has applied nothing, unless its code \
-                is `unknown_outcome`: then repeat the write with the same `X-Quorate-Op-Id`. \
-                Behind a proxy, replace `/{key}` in each path by the query parameter `key`.",
+            "description": "Any node accepts any request. A failed request was not applied, \
+                 unless the error code is `unknown_outcome`: in that case, retry the write with \
+                 the same `X-Quorate-Op-Id`. Behind a proxy, replace `/{key}` in each path by \
+                 the query parameter `key`.",
         },
         "security": [{ "token": [] }],
         "paths": api.paths,
@@ -87,10 +88,10 @@ fn add_key_operations(api: &mut Api) {
     let error = error_schema();
     api.add("get", KEY, "get", "Reads a key")
         .query_params::<GetQuery>()
-        .header("If-None-Match", "The `ETag` of an earlier answer")
+        .header("If-None-Match", "The `ETag` of an earlier response")
         .header(
             "X-Quorate-Context",
-            "A context that the answer must be at least as new as",
+            "The response must be at least as recent as this context",
         )
         .header("X-Quorate-Expect", "`one` to get 412 instead of siblings")
         .response(
@@ -128,7 +129,7 @@ fn add_key_operations(api: &mut Api) {
             .without_params(unused)
             .header(
                 "X-Quorate-Context",
-                "The write replaces the values that this context has seen",
+                "The causal context from a read; the write replaces the values that were read",
             )
             .header(
                 "If-Match",
@@ -137,7 +138,7 @@ fn add_key_operations(api: &mut Api) {
             .header("If-None-Match", "`*` fails with 412 if the key exists")
             .header(
                 "X-Quorate-Op-Id",
-                "A UUID of version 7. The same id twice is applied once",
+                "A version 7 UUID. Retries with the same id are deduplicated",
             )
             .json::<WriteView<'_>>(200, "The write is on disk")
             .with_context_headers()
@@ -154,7 +155,7 @@ fn add_key_operations(api: &mut Api) {
         }
     }
     let result = json!({
-        "description": "The JSON of the single request, and its status",
+        "description": "The JSON response and status of one operation",
         "type": "object", "required": ["status"], "properties": { "status": { "type": "integer" } },
     });
     let results = object_schema("results", &json!({ "type": "array", "items": result }));
@@ -162,7 +163,8 @@ fn add_key_operations(api: &mut Api) {
         "post",
         "/kv/_batch",
         "batch",
-        "Runs up to 1,000 independent reads and writes, which share messages and syncs",
+        "Runs up to 1,000 independent reads and writes, which share network messages and disk \
+         syncs",
     )
     .body::<BatchBody>()
     .response(
@@ -184,7 +186,7 @@ fn add_paged_operations(api: &mut Api) {
         "Reads a range of a collection",
     )
     .query_params::<Parameters>()
-    .header("If-None-Match", "The `ETag` of an earlier answer")
+    .header("If-None-Match", "The `ETag` of an earlier response")
     .json::<PageView<'_>>(200, "A page")
     .empty_response(304, "Nothing has changed");
     api.add(
@@ -234,8 +236,8 @@ fn add_bucket_operations(api: &mut Api) {
         "Creates a bucket, or changes its settings (role `admin`)",
     )
     .body::<BucketOptions>()
-    .json::<BucketView<'_>>(200, "The bucket existed")
-    .json::<BucketView<'_>>(201, "The bucket is new")
+    .json::<BucketView<'_>>(200, "The bucket already existed")
+    .json::<BucketView<'_>>(201, "The bucket was created")
     .errors(&[409]);
     api.add(
         "delete",
@@ -243,12 +245,12 @@ fn add_bucket_operations(api: &mut Api) {
         "drop_bucket",
         "Drops a bucket and all its keys (role `admin`)",
     )
-    .empty_response(204, "The bucket is gone")
+    .empty_response(204, "The bucket was dropped")
     .errors(&[409]);
     api.add("put", INDEX, "put_index", "Creates an index (role `admin`)")
         .body::<IndexBody>()
-        .json::<BucketView<'_>>(200, "The same index existed")
-        .json::<BucketView<'_>>(201, "The nodes begin to build the index")
+        .json::<BucketView<'_>>(200, "An identical index already existed")
+        .json::<BucketView<'_>>(201, "The index build has started")
         .errors(&[409]);
     api.add(
         "delete",
@@ -256,7 +258,7 @@ fn add_bucket_operations(api: &mut Api) {
         "drop_index",
         "Drops an index (role `admin`)",
     )
-    .empty_response(204, "The index is gone")
+    .empty_response(204, "The index was dropped")
     .errors(&[409]);
 }
 
@@ -272,7 +274,7 @@ fn add_activity_operations(api: &mut Api) {
 
 fn add_cluster_operations(api: &mut Api) {
     api.add("get", "/v1/status", "status", "Shows the nodes")
-        .json::<StatusBody<'_>>(200, "As `quorate cluster status`");
+        .json::<StatusBody<'_>>(200, "The same data as `quorate cluster status`");
     api.add(
         "get",
         "/v1/nodes",
@@ -283,27 +285,22 @@ fn add_cluster_operations(api: &mut Api) {
     api.add("get", "/v1/load", "load", "Shows the load of the cluster")
         .json::<LoadView>(200, "The last five minutes");
     api.add("get", "/v1/ring", "ring", "Shows the ring")
-        .json::<RingBody<'_>>(200, "As `quorate ring show`");
-    api.add(
-        "get",
-        "/v1/plan",
-        "plan",
-        "Shows the staged change of the ring",
-    )
-    .json::<PlanView<'_>>(200, "As `quorate ring plan`")
-    .errors(&[409]);
+        .json::<RingBody<'_>>(200, "The same data as `quorate ring show`");
+    api.add("get", "/v1/plan", "plan", "Shows the staged ring change")
+        .json::<PlanView<'_>>(200, "The same data as `quorate ring plan`")
+        .errors(&[409]);
     api.add(
         "get",
         "/v1/transfers",
         "transfers",
         "Shows the change in progress",
     )
-    .json::<TransfersBody<'_>>(200, "As `quorate ring transfers`");
+    .json::<TransfersBody<'_>>(200, "The same data as `quorate ring transfers`");
     api.add(
         "get",
         "/v1/repair",
         "repair",
-        "Shows how far the replicas agree",
+        "Shows hinted handoff and anti-entropy status",
     )
     .json::<SyncView<'_>>(200, "Whether all replicas are equal at this moment");
     api.add(
@@ -319,11 +316,11 @@ fn add_cluster_operations(api: &mut Api) {
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
     api.add("get", "/v1/events", "events", "Lists the latest events")
-        .response(200, "The oldest comes first", JSON, events);
+        .response(200, "The events, oldest first", JSON, events);
     api.add("get", "/events", "event_stream", "Streams the events")
         .response(200, "Server-sent events", EVENTS, json!({}));
     for (path, id, summary, kind) in [
-        ("/health/live", "live", "The process runs", TEXT),
+        ("/health/live", "live", "The process is running", TEXT),
         (
             "/health/ready",
             "ready",
@@ -333,7 +330,7 @@ fn add_cluster_operations(api: &mut Api) {
         (
             "/health/quorum",
             "quorum",
-            "The node is ready, and reaches a majority",
+            "The node is ready and can reach a majority",
             TEXT,
         ),
         (
@@ -463,7 +460,7 @@ impl Operation<'_> {
     fn with_context_headers(self) -> Self {
         let header = |about, kind| json!({ "description": about, "schema": { "type": kind } });
         self.json["responses"][self.last.to_string()]["headers"] = json!({
-            "X-Quorate-Context": header("Send it with the next write of this key", "string"),
+            "X-Quorate-Context": header("Causal context for the next write to this key", "string"),
             "ETag": header("The context, in quotes", "string"),
             "X-Quorate-Siblings": header("The number of values", "integer"),
             "X-Quorate-Conflicts": header("The number of fields with conflicts, if any", "integer"),
@@ -475,18 +472,18 @@ impl Operation<'_> {
     fn errors(self, statuses: &[u16]) -> Self {
         statuses.iter().fold(self, |operation, &status| {
             let about = match status {
-                400 => "The request is wrong",
+                400 => "The request is invalid",
                 401 => "The token is missing or invalid",
                 403 => "The role or the host name is not permitted",
                 404 => "The key, the bucket or the index does not exist",
-                408 => "The body took too long",
+                408 => "Timed out receiving the request body",
                 409 => "The request conflicts with the present state",
-                410 => "The consumer must begin again",
+                410 => "The consumer must discard its cursor and restart the feed",
                 412 => "The condition does not hold",
                 413 => "The body is too large",
                 415 => "The body does not have the type that `Accept-Patch` names",
                 421 => "The node is not in the site that `X-Quorate-Site` names",
-                _ => "Too few replicas answered, or the node is overloaded",
+                _ => "Too few replicas responded, or the node is overloaded",
             };
             operation.response(status, about, JSON, error_schema())
         })

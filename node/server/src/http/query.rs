@@ -81,7 +81,7 @@ pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Res
     let target = KeyPath::from_uri(request.uri(), "/items/")?;
     let key = target
         .key
-        .ok_or_else(|| HttpError::bad("this needs a key: /items/BUCKET?key=KEY"))?;
+        .ok_or_else(|| HttpError::bad("this request needs a key: /items/BUCKET?key=KEY"))?;
     answer_query(&web, target.bucket, Source::Items(key), request).await
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Resp
     let target = KeyPath::from_uri(request.uri(), "/index/")?;
     let name = target
         .key
-        .ok_or_else(|| HttpError::bad("this needs an index: /index/BUCKET/NAME"))?;
+        .ok_or_else(|| HttpError::bad("this request needs an index: /index/BUCKET/NAME"))?;
     let name = String::from_utf8_lossy(&name).into_owned();
     answer_query(&web, target.bucket, Source::Index(name), request).await
 }

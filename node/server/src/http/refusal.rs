@@ -71,7 +71,7 @@ impl HttpError {
 
     /// Returns the error for an answer of the wrong kind from the node, which is a bug.
     pub(super) fn unexpected_answer() -> Self {
-        let message = "the node sent an answer of the wrong kind";
+        let message = "unexpected response type from the node";
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
     }
 

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::refusal::HttpError;
 use crate::view::text::{parse_duration, parse_timeout};
 
-const BROKEN: &str = "a % is followed by two hex digits";
+const BROKEN: &str = "invalid percent-encoding: % must be followed by two hex digits";
 /// The timeout of a request that does not set one.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,7 +51,7 @@ impl KeyPath {
             (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
         };
         Ok(Self {
-            bucket: bucket.map_err(|_| HttpError::bad("a bucket's name is text"))?,
+            bucket: bucket.map_err(|_| HttpError::bad("a bucket name must be valid UTF-8"))?,
             key,
             sort: param_bytes_or_empty(uri, "sort")?,
         })
@@ -63,7 +63,7 @@ impl KeyPath {
             .key
             .clone()
             .map(|key| Name::new(key, self.sort.clone()));
-        name.ok_or_else(|| HttpError::bad("this needs a key: /kv/BUCKET/KEY"))
+        name.ok_or_else(|| HttpError::bad("this request needs a key: /kv/BUCKET/KEY"))
     }
 }
 

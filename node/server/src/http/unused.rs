@@ -21,7 +21,7 @@ pub(super) fn refuse_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
     };
-    let message = format!("{operation} takes no `{name}`; nothing was applied");
+    let message = format!("{operation} does not accept `{name}`; nothing was applied");
     Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
 }
 

@@ -126,7 +126,7 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad(
-            "op needs POST: a repeated PUT must not change anything",
+            "op needs POST, because PUT must be idempotent",
         )),
         (_, None) => Ok(WriteKind::Put),
     }
@@ -162,14 +162,13 @@ fn parse_precondition(
     headers: &HeaderMap,
     if_version: Option<u64>,
 ) -> Result<Precondition<'_>, HttpError> {
-    let bad_tag =
-        || HttpError::bad("If-Match takes one entity tag, in quotes, as a get has shown it");
+    let bad_tag = || HttpError::bad("If-Match must be one quoted entity tag, as returned in ETag");
     let if_match =
         header_text(headers, &header::IF_MATCH)?.map(|tag| parse_etag(tag).ok_or_else(bad_tag));
     let if_absent = match header_text(headers, &header::IF_NONE_MATCH)? {
         None => false,
         Some("*") => true,
-        Some(_) => return Err(HttpError::bad("If-None-Match takes only *")),
+        Some(_) => return Err(HttpError::bad("If-None-Match on a write must be *")),
     };
     Ok(Precondition {
         context: header_text(headers, &CONTEXT)?,

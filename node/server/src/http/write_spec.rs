@@ -114,8 +114,8 @@ impl Precondition<'_> {
             (None, Some(tag), false, None) => Ok((decode(tag)?, Condition::IfMatch)),
             (None, None, true, None) => Ok((None, Condition::IfAbsent)),
             _ => Err(invalid(
-                "give one of context (X-Quorate-Context), if_match (If-Match), if_absent (If-None-Match) \
-                 and if_version",
+                "give only one of context (X-Quorate-Context), if_match (If-Match), if_absent \
+                 (If-None-Match) and if_version",
             )),
         }
     }
@@ -316,8 +316,9 @@ async fn fetch_delete_context(
         return Ok(());
     }
     if !delete.op_id.is_empty() {
-        let message = "a delete with an operation id needs a context, or its repetition could delete a \
-                       newer value; nothing was applied. Read the key, and give every attempt that context";
+        let message = "a delete with an operation id needs a context, because a retry could \
+             otherwise delete a newer value; nothing was applied. Read the key, and pass the \
+             same context to every attempt";
         return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
     }
     delete.context = seen.context;

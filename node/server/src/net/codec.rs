@@ -58,7 +58,7 @@ pub(crate) fn send_response(send_queue: &SendQueue, frame: u64, response: &Respo
         // The client has disconnected.
         Ok(()) | Err(PushError::Closed | PushError::Full) => {}
         Err(PushError::Encode(error)) => {
-            let text = format!("the answer does not fit into a frame: {error}");
+            let text = format!("the response does not fit into a frame: {error}");
             let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
             let _ = send_queue.push(|buffer| error.append_to(buffer, frame));
         }

@@ -34,7 +34,7 @@ pub(crate) enum ReceiveError {
     Frame(#[from] FrameError),
     #[error("the stream ended within a frame")]
     Torn,
-    #[error("a frame has not continued for {STALL_TIMEOUT:?}")]
+    #[error("a partly received frame stalled for {STALL_TIMEOUT:?}")]
     Stalled,
 }
 
@@ -54,13 +54,13 @@ pub(crate) enum HandshakeError {
     Receive(#[from] ReceiveError),
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error("the hello cannot be read: {0}")]
+    #[error("invalid handshake message: {0}")]
     Decode(#[from] DecodeError),
     #[error("{0}")]
     Disagree(#[from] HelloError),
-    #[error("the first message is not a hello")]
+    #[error("the first message is not a handshake")]
     NoHello,
-    #[error("the other side refused: {0}")]
+    #[error("the peer refused the connection: {0}")]
     Refused(String),
 }
 
@@ -212,7 +212,7 @@ impl Frames {
                 Ok(hello)
             }
             Err(error) => {
-                let text = format!("node {name} refuses the connection: {error}");
+                let text = format!("node {name} refused the connection: {error}");
                 let body = ErrorBody::new(ErrorCode::Denied, text);
                 let mut out = BytesMut::new();
                 if Response::Error(body).append_to(&mut out, frame.id).is_ok() {

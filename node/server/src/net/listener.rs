@@ -38,7 +38,7 @@ pub(crate) async fn accept(
             }
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                tracing::warn!(%error, "no connection can be accepted");
+                tracing::warn!(%error, "cannot accept a connection");
                 // Trying again at once would be a busy loop.
                 sleep(Duration::from_millis(100)).await;
             }

@@ -67,7 +67,7 @@ pub(crate) enum PushError {
 pub(crate) enum SendQueueError {
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error("the other side has read nothing for {STALL_TIMEOUT:?}")]
+    #[error("the peer has read nothing for {STALL_TIMEOUT:?}")]
     Stalled,
 }
 

@@ -216,7 +216,7 @@ impl Metrics {
             Unit::Seconds,
             syncs.clone(),
         );
-        let help = "Replicas repaired by reads";
+        let help = "Replicas updated by read repair";
         let repairs = register_family::<Counter>(&mut registry, "read_repairs", help);
         let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
         let repair_counters = [kind("async"), kind("sync")];
@@ -249,23 +249,26 @@ impl Metrics {
             minted: counter("dots_minted", "Versions created by this node"),
             damaged: counter(
                 "peer_messages_damaged",
-                "Damaged records received from peers",
+                "Corrupt records received from peers",
             ),
             clocks_corrected: counter(
                 "clock_corrections",
-                "Times that most clocks had been ahead and were corrected",
+                "Times that cluster time was corrected after running ahead",
             ),
             stamps_ahead: counter(
                 "stamps_ahead",
                 "Records merged with a timestamp in the future",
             ),
             cancels: counter("requests_cancelled", "Requests cancelled by clients"),
-            sent: counter("peer_messages_sent", "Frames to peers, without gossip"),
+            sent: counter(
+                "peer_messages_sent",
+                "Frames sent to peers, excluding gossip",
+            ),
             undecodable: counter(
                 "peer_messages_unknown",
                 "Messages that could not be decoded",
             ),
-            refusals: register_family(&mut registry, "refusals", "Requests refused, by limit"),
+            refusals: register_family(&mut registry, "refusals", "Requests rejected, by limit"),
             dropped: register_family(
                 &mut registry,
                 "peer_messages_dropped",
@@ -274,12 +277,12 @@ impl Metrics {
             agreement: register_family(
                 &mut registry,
                 "strong_rounds",
-                "Steps of the agreement on strong keys",
+                "Paxos steps for strong keys",
             ),
             http: register_family(
                 &mut registry,
                 "http_responses",
-                "Answers over HTTP, by class of status",
+                "HTTP responses, by status class",
             ),
             connections: register_family(
                 &mut registry,
@@ -289,36 +292,36 @@ impl Metrics {
             connections_max: register_family(
                 &mut registry,
                 "connections_max",
-                "The limit of open connections",
+                "Maximum number of open connections",
             ),
             epoch: single(&mut registry, "ring_version", "Epoch of the current ring"),
-            in_flight: single(
-                &mut registry,
-                "requests_inflight",
-                "Requests without an answer yet",
-            ),
+            in_flight: single(&mut registry, "requests_inflight", "Requests in progress"),
             members: register_family(&mut registry, "members", "Members by state, as seen here"),
             out_of_reach: single(
                 &mut registry,
                 "members_unreachable",
-                "Not answering this node",
+                "Members that this node cannot reach",
             ),
-            uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
+            uptime: single(
+                &mut registry,
+                "uptime_seconds",
+                "Time since the node started",
+            ),
             background: Background::new(&mut registry),
             hints: HintMetrics::new(&mut registry),
             buckets: BucketFamilies::new(&mut registry),
             busy: single(
                 &mut registry,
                 "serial_seconds",
-                "Time in the serial part of the node",
+                "Time spent in the node's serial section",
             ),
             reading: single(
                 &mut registry,
                 "storage_reads_inflight",
-                "Reads that wait for the disk",
+                "Reads waiting for the disk",
             ),
             disk: single(&mut registry, "storage_bytes", "On disk"),
-            disk_free: single(&mut registry, "storage_free_bytes", "Free on the disk"),
+            disk_free: single(&mut registry, "storage_free_bytes", "Free disk space"),
             registry,
         }
     }
@@ -446,10 +449,10 @@ fn register_request_series(registry: &mut Registry) -> [[Series; OUTCOMES.len()]
             }
         })
     });
-    registry.register("requests", "Answered requests of clients", totals);
+    registry.register("requests", "Completed client requests", totals);
     registry.register_with_unit(
         "request_duration",
-        "Time from request to answer",
+        "Request latency",
         Unit::Seconds,
         durations,
     );

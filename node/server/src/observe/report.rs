@@ -22,18 +22,23 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::error!(
                 bucket,
                 key,
-                "a stored record is damaged; it will be repaired"
+                "a stored record is corrupt; it will be repaired"
             );
         }
         Event::EqualDotsDiffer { key, from } => {
             let bucket = key.bucket.0;
             let key = fingerprint(&key.key);
             let from = name(*from);
-            tracing::error!(bucket, key, from, "two values under one dot: not merged");
+            tracing::error!(
+                bucket,
+                key,
+                from,
+                "different values have the same version id (dot); not merged"
+            );
         }
         Event::DamagedMessage { from } => {
             metrics.damaged.inc();
-            tracing::warn!(from = name(*from), "a record arrived damaged");
+            tracing::warn!(from = name(*from), "received a corrupt record");
         }
         Event::ReadRepair { replica, blocking } => {
             metrics.count_read_repair(*blocking);
@@ -52,9 +57,9 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             metrics.clocks_corrected.inc();
             tracing::warn!(
                 ahead_ms,
-                "this node took a time in the future for the cluster's: its own clock is ahead, or \
-                 most others were. In lww buckets, keys written meanwhile have timestamps in the \
-                 future; the next write of each key gets a higher one"
+                "this node's estimate of cluster time was in the future: its own clock is ahead, \
+                 or most other clocks were. In lww buckets, keys written meanwhile have \
+                 timestamps in the future; the next write to each key gets a higher timestamp"
             );
         }
         Event::StampAhead { key, stamp } => {
@@ -86,8 +91,8 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 State::Down => tracing::warn!(node, "down"),
             }
         }
-        Event::OutOfReach { node } => tracing::warn!(node = name(*node), "out of reach"),
-        Event::WithinReach { node } => tracing::info!(node = name(*node), "within reach"),
+        Event::OutOfReach { node } => tracing::warn!(node = name(*node), "unreachable"),
+        Event::WithinReach { node } => tracing::info!(node = name(*node), "reachable"),
         Event::Compared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }
@@ -101,17 +106,19 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::RefillWaits { node } => tracing::error!(
             node = name(*node),
-            "the records of a damaged block cannot be rebuilt while this replica is down: start it, \
-             or give it up with quorate ring stage remove NODE --dead"
+            "the records of a corrupt block cannot be rebuilt while this replica is down: start \
+             it, or remove it with quorate ring stage remove NODE --dead"
         ),
         Event::Refilled => tracing::warn!(
-            "the records of a damaged block are rebuilt; any that no other replica had are lost"
+            "rebuilt the records of a corrupt block; records that no other replica had are lost"
         ),
         Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
         Event::RingChanged { epoch, phase, .. } => {
             tracing::info!(%epoch, step = phase.as_str(), "the ring has changed");
         }
-        Event::RingFork { epoch } => tracing::error!(%epoch, "two rings claim one epoch"),
+        Event::RingFork { epoch } => {
+            tracing::error!(%epoch, "two different rings have the same epoch");
+        }
         Event::RingForced { note } => {
             tracing::error!(note, "the ring was changed without a majority");
         }
@@ -137,14 +144,20 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 .background
                 .count_tree_comparison(*agreed, *moved_keys, *moved_bytes);
             let peer = name(*peer);
-            tracing::debug!(peer, agreed, moved_keys, moved_bytes, "compared");
+            tracing::debug!(
+                peer,
+                agreed,
+                moved_keys,
+                moved_bytes,
+                "anti-entropy exchange completed"
+            );
         }
         Event::Collected { .. } | Event::DroppedRemoved { .. } | Event::GcBlocked { .. } => {
             report_removal(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
             metrics.background.indexes_built.inc();
-            tracing::info!(bucket, index, "an index is built");
+            tracing::info!(bucket, index, "finished building an index");
         }
         Event::ManyItems { key } => {
             let bucket = key.bucket.0;
@@ -152,14 +165,14 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::warn!(
                 bucket,
                 key,
-                "a collection has a million items, and is never split over nodes"
+                "a collection has a million items; collections are never split across nodes"
             );
         }
         Event::TreeCorrected { leaves } => {
             metrics.background.count_tree_corrections(*leaves);
             tracing::warn!(
                 leaves,
-                "the Merkle tree did not match the stored records; it is corrected"
+                "the Merkle tree did not match the stored records and was corrected"
             );
         }
         Event::Scrubbed {
@@ -169,7 +182,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         } => {
             metrics.background.count_scrub_pass(*records, *bytes);
             if *damaged > 0 {
-                tracing::warn!(records, bytes, damaged, "scrubbed, and found damage");
+                tracing::warn!(records, bytes, damaged, "the scrub found corrupt data");
             } else {
                 tracing::debug!(records, bytes, "scrubbed");
             }
@@ -188,7 +201,7 @@ fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics
             metrics.hints.count_stored();
             let owner = name(*owner);
             let holder = name(*holder);
-            tracing::debug!(owner, holder, "a fallback keeps a hint");
+            tracing::debug!(owner, holder, "using a fallback node to store a hint");
         }
         Event::HintDelivered { owner } => {
             metrics.hints.count_replayed(true);
@@ -214,7 +227,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
                 %uuid,
                 reason,
                 "this data directory was restored, rolled back or copied: it gets a new id, and \
-                 does not count for reads until it has been rebuilt"
+                 does not count towards read quorums until it has been rebuilt"
             );
         }
         Event::Quarantined { records, why } if *records != 0 => {
@@ -230,7 +243,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
                 "rebuilding: receiving the records of the other replicas"
             );
         }
-        Event::Rebuilt => tracing::info!("rebuilt: this node counts for reads again"),
+        Event::Rebuilt => tracing::info!("rebuilt: this node counts towards read quorums again"),
         _ => {}
     }
 }
@@ -253,7 +266,11 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
             tracing::info!(records, "removed records of dropped buckets");
         }
         Event::GcBlocked { node, why } => {
-            tracing::info!(node = name(*node), why, "tombstones cannot be removed");
+            tracing::info!(
+                node = name(*node),
+                why,
+                "tombstone garbage collection is blocked"
+            );
         }
         _ => {}
     }

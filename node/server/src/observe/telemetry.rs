@@ -155,7 +155,7 @@ fn run_log_writer(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
                 if lines != 0 {
                     tracing::warn!(
                         lines,
-                        "log lines were lost: they repeated, or could not be written"
+                        "log lines were dropped: they were repetitive or could not be written"
                     );
                 }
             }
@@ -190,7 +190,8 @@ pub(crate) fn abort_on_panic() {
             thread,
             at = info.location().map(tracing::field::display),
             check = info.payload_as_str(),
-            "a bug: the node stops to protect its data; start it again, and report this line"
+            "internal error: the node is stopping to protect its data; restart it, and report \
+             this line as a bug"
         );
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {

@@ -235,8 +235,10 @@ impl HttpClient for Collector {
         };
         let was_failing = self.is_failing.swap(failure.is_some(), Ordering::Relaxed);
         match failure {
-            Some(error) if !was_failing => tracing::warn!(error, "the collector takes no traces"),
-            None if was_failing => tracing::info!("the collector takes traces again"),
+            Some(error) if !was_failing => {
+                tracing::warn!(error, "the collector is not accepting traces");
+            }
+            None if was_failing => tracing::info!("the collector is accepting traces again"),
             Some(_) | None => {}
         }
         Ok(result?)

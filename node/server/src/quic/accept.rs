@@ -85,7 +85,7 @@ enum AcceptError {
     Connection(#[from] quinn::ConnectionError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("node {0:?} is no member, and no admin has staged its join")]
+    #[error("node {0:?} is not a member, and no admin has staged its join")]
     NotAMember(String),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
@@ -93,7 +93,7 @@ enum AcceptError {
     Credential(#[from] BadCredential),
     #[error(transparent)]
     Full(#[from] PortFull),
-    #[error("no hello within {HANDSHAKE_TIMEOUT:?}")]
+    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
     Silent,
 }
 
@@ -208,7 +208,7 @@ impl QuicAcceptor {
         if outcome.is_none() && check().is_ok() {
             connection.close(
                 quic_close_code(close::REPLACED),
-                b"the node needs this connection for another user",
+                b"connection closed to make room for another user",
             );
         }
         outcome.unwrap_or(Ok(()))
@@ -412,7 +412,7 @@ impl QuicAcceptor {
             tokio::select! {
                 biased;
                 error = writer.write_to(&mut send) => if matches!(error, SendQueueError::Stalled) {
-                    gone.close(quic_close_code(close::PROTOCOL), b"answers are not read");
+                    gone.close(quic_close_code(close::PROTOCOL), b"the client is not reading responses");
                 },
                 _ = gone.closed() => {}
             }

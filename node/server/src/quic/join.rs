@@ -67,11 +67,11 @@ enum AskError {
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
     Write(#[from] quinn::WriteError),
-    #[error("its answer cannot be read: {0}")]
+    #[error("invalid response: {0}")]
     Answer(#[from] quorate_wire::DecodeError),
     #[error("{}", .0.message)]
     Refused(ErrorBody),
-    #[error("it does not answer")]
+    #[error("no response")]
     Silent,
 }
 
@@ -219,7 +219,10 @@ impl Joiner {
             }
             if host.is_barred() {
                 let name = &self.me.name;
-                tracing::info!("this node serves nothing until: quorate ring stage join {name}");
+                tracing::info!(
+                    "this node will not serve requests until you run: quorate ring \
+                     stage join {name}"
+                );
             }
             self.ask_again(&host, address, |_| true).await;
         }
@@ -248,10 +251,10 @@ impl Joiner {
                     host.on_join_reply(NodeId::of_name(name), &welcome);
                 }
                 (Ok(()), name) => {
-                    tracing::warn!(%address, name, "another node has answered a join");
+                    tracing::warn!(%address, name, "an unexpected node responded to the join request");
                 }
                 (Err(error), _) => {
-                    tracing::warn!(%address, %error, "the answer to a join is ignored");
+                    tracing::warn!(%address, %error, "ignoring the response to a join request");
                 }
             },
             Err(error) => {

@@ -32,7 +32,7 @@ impl ClientState {
     pub(super) fn set_name(&mut self, name: &[u8]) -> Result<(), Reply> {
         if name.len() > NAME_BYTES_MAX {
             return Err(Reply::error(&format!(
-                "a client's name has at most {NAME_BYTES_MAX} bytes"
+                "a client name must be at most {NAME_BYTES_MAX} bytes"
             )));
         }
         if !name.iter().all(u8::is_ascii_graphic) {
@@ -170,7 +170,7 @@ pub(super) fn on_config(rest: &[Bytes]) -> Result<Reply, Reply> {
                 return Ok(Reply::OK);
             }
             let message =
-                format!("'{name}' cannot be set: a node has only the settings of node.toml");
+                format!("'{name}' cannot be set: nodes are configured only through node.toml");
             Err(Reply::error(&message))
         }
         (b"resetstat", []) => Ok(Reply::OK),

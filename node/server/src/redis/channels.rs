@@ -58,7 +58,7 @@ pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
         Topic::Pattern => ("pattern", PATTERN_BYTES_MAX),
     };
     if name.len() > max {
-        let message = format!("a {what} has at most {max} bytes; nothing was applied");
+        let message = format!("a {what} must be at most {max} bytes; nothing was applied");
         return Err(Reply::error(&message));
     }
     Ok(())
@@ -337,8 +337,8 @@ impl Channels {
         check_name(topic, channel)?;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(Reply::error(&format!(
-                "a message has at most {PAYLOAD_BYTES_MAX} bytes; nothing was published. Store the \
-                 data in a key, and publish its name"
+                "a message must be at most {PAYLOAD_BYTES_MAX} bytes; nothing was published. \
+                 Store the data in a key, and publish its name"
             )));
         }
         let message = Published {
@@ -490,7 +490,7 @@ impl Channels {
     fn disconnect(&self, backlog: &Backlog) {
         let limit = Limit::RedisBacklog;
         (self.refused)(limit);
-        tracing::warn!(%limit, "a Redis subscriber reads too slowly, and is disconnected");
+        tracing::warn!(%limit, "disconnecting a Redis subscriber that reads too slowly");
         backlog.overflowed.cancel();
     }
 

@@ -99,7 +99,7 @@ impl RedisSession {
     ) -> Result<Reply, Reply> {
         let pages = |prefix| self.item_pages(database, key, prefix, PAGE);
         let InSorted::Range(command) = command.in_sorted else {
-            return Err(Reply::error("this command reads no range"));
+            return Err(Reply::error("this command is not a range read"));
         };
         match command {
             RangeCommand::Del => self.delete_collection(database, key).await,
@@ -304,7 +304,7 @@ async fn collect_items<T>(
         if held.bytes() > WHOLE_BYTES_MAX {
             let most = WHOLE_BYTES_MAX >> 20;
             return Err(Reply::error(&format!(
-                "the collection takes over {most} MiB; read it with HSCAN or SSCAN"
+                "the collection exceeds {most} MiB; read it with HSCAN or SSCAN"
             )));
         }
     }

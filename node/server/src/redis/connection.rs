@@ -288,7 +288,7 @@ async fn reserve_command_memory(
             .host
             .metrics
             .count_refused(Limit::RequestBytesInFlight);
-        let message = "TRYAGAIN too many large commands arrive at the same time";
+        let message = "TRYAGAIN too many large commands are arriving at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
     parser.buffer().reserve(missing);
@@ -318,8 +318,8 @@ async fn until_client_stalls(
         .host
         .metrics
         .count_refused(Limit::RequestBytesInFlight);
-    let message = "TRYAGAIN a large command or transaction paused while other clients needed its memory; \
-                   nothing of it was applied";
+    let message = "TRYAGAIN a large command or transaction stalled while other clients needed \
+         its memory; nothing of it was applied";
     Some(Reply::Error(message.to_owned()))
 }
 

@@ -29,7 +29,9 @@ impl ScanCursors {
     pub(super) fn find(&self, user: &str, number: u64) -> Result<Bytes, Reply> {
         let mut kept = self.0.lock().expect("a panic ends the process");
         let unknown = || {
-            Reply::error("invalid cursor: it is too old, or of another node; begin again with 0")
+            Reply::error(
+                "invalid cursor: it has expired or belongs to another node; start again with 0",
+            )
         };
         kept.get(user, &number).ok_or_else(unknown)
     }

@@ -125,7 +125,8 @@ impl RedisSession {
             .contents_ids(&self.caller, database)
             .await?;
         let is_its = |id: &u64| cursor == 0 || id % CURSOR_MODULUS == cursor % CURSOR_MODULUS;
-        let message = "invalid cursor: it is of another or an earlier database; begin again with 0";
+        let message =
+            "invalid cursor: it belongs to another or an earlier database; start again with 0";
         let id = ids
             .into_iter()
             .find(is_its)
@@ -616,7 +617,7 @@ impl RedisSession {
                 let context = std::str::from_utf8(text)
                     .ok()
                     .and_then(|t| Context::from_text(t).ok());
-                let context = context.ok_or_else(|| Reply::error("that is no context"))?;
+                let context = context.ok_or_else(|| Reply::error("invalid context"))?;
                 (key, value, Some(context.as_bytes().clone()))
             }
             _ => return Err(syntax_error()),

@@ -91,7 +91,7 @@ impl RedisSession {
             Plan::Ranges => {
                 self.drain_pipeline()
                     .await
-                    .map_err(|Disconnect| Reply::error("the connection closes"))?;
+                    .map_err(|Disconnect| Reply::error("the connection is closing"))?;
                 Box::pin(self.run_on_collections(&database, command, &words[1..])).await?
             }
         };

@@ -57,7 +57,7 @@ impl RedisSession {
         let is_other =
             matches!(&before, Watch::Key { database, key, .. } if (database, key) != this);
         if is_other || keys.iter().any(|other| *other != key) {
-            return Err(multi_key_error("so WATCH takes one key"));
+            return Err(multi_key_error("so WATCH accepts only one key"));
         }
         self.watch = match before {
             Watch::Key { .. } | Watch::Failed => before,

@@ -184,7 +184,7 @@ impl RedisFrontend {
         self.host.metrics.count_refused(Limit::AnswerBytes);
         let most = self.reply_bytes_max() >> 20;
         Err(Reply::error(&format!(
-            "the reply would take over {most} MiB; ask for less at a time, or use SCAN"
+            "the reply would exceed {most} MiB; ask for less at a time, or use SCAN"
         )))
     }
 

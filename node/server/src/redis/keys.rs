@@ -107,7 +107,7 @@ fn into_result(answer: Option<Response>) -> Result<Response, ErrorBody> {
         Some(Response::Error(error)) => Err(error),
         Some(response) => Ok(response),
         None => {
-            let message = "the node stops; the command may have been carried out";
+            let message = "the node is stopping; the command may have been applied";
             Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         }
     }
@@ -115,7 +115,7 @@ fn into_result(answer: Option<Response>) -> Result<Response, ErrorBody> {
 
 /// Returns the error for a response that does not fit its request.
 pub(super) fn unexpected_response() -> Reply {
-    Reply::error("the node gave an unexpected answer")
+    Reply::error("unexpected response from the node")
 }
 
 /// The queues of Redis commands for each key, and a cache of the recently used databases.

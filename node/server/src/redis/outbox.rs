@@ -33,7 +33,7 @@ pub(super) enum PendingReply {
 
 /// Waits for the replies to the commands of one submission.
 pub(super) async fn await_replies(receiver: oneshot::Receiver<Outcome>) -> Outcome {
-    let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
+    let gone = || Reply::Error("UNKNOWN the node is stopping".to_owned());
     receiver.await.unwrap_or_else(|_| (Err(gone()), None))
 }
 

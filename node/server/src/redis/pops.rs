@@ -147,7 +147,7 @@ impl RedisSession {
             let waiter = tokio::select! {
                 biased;
                 _ = self.closing.run_until_cancelled(self.caller.left.cancelled()) => {
-                    let message = "UNBLOCKED the connection closes; nothing was taken";
+                    let message = "UNBLOCKED the connection is closing; nothing was popped";
                     return Err(Reply::Error(message.to_owned()));
                 }
                 Ok(()) = access_changes.changed() => continue,

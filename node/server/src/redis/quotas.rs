@@ -94,7 +94,7 @@ impl Quotas {
         if slow.is_some() && shortage == Shortage::Time && !caller.left.is_cancelled() {
             let seconds = SLOW_SLICE.as_secs();
             let message = format!(
-                "the commands computed for over {seconds} s; nothing was applied. Send fewer at a time"
+                "the commands ran for over {seconds} s; nothing was applied. Send fewer at a time"
             );
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
         }

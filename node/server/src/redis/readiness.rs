@@ -108,7 +108,7 @@ impl Readiness {
                 format!("LOADING {name} has just started and is not ready yet")
             }
             ServiceStage::Draining | ServiceStage::Drained => {
-                format!("LOADING {name} is drained or stops: use another node")
+                format!("LOADING {name} is drained or stopping: use another node")
             }
             ServiceStage::Ready => return self.check_quorum(buckets),
         }))
@@ -134,8 +134,8 @@ impl Readiness {
             "start the others".to_owned()
         };
         Err(Reply::Error(format!(
-            "CLUSTERDOWN {name} reaches only {reached} of {members} nodes, and has no quorum: use another \
-             node, or {remedy}"
+            "CLUSTERDOWN {name} reaches only {reached} of {members} nodes, and has no quorum: \
+             use another node, or {remedy}"
         )))
     }
 

@@ -398,7 +398,7 @@ impl RedisSession {
             self.check_database_access(self.client.database, role)?;
         }
         if self.frontend.stop.is_cancelled() {
-            return Err(error("TRYAGAIN the node stops"));
+            return Err(error("TRYAGAIN the node is stopping"));
         }
         if self.is_query && self.caller.left.is_cancelled() {
             return Err(reply_of(&client_gone_error()));

@@ -52,7 +52,7 @@ async fn newest_first(
     let mut requests = match frontend.host.submit_request(request, user).await {
         Ok(Response::Maintenance(MaintenanceReply::Slow(report))) => report.requests,
         Ok(Response::Error(error)) => return Err(reply_of(&error)),
-        Ok(_) | Err(_) => return Err(Reply::Error("TRYAGAIN the node stops".to_owned())),
+        Ok(_) | Err(_) => return Err(Reply::Error("TRYAGAIN the node is stopping".to_owned())),
     };
     let reset_ms = frontend.slowlog_reset_ms.load(Ordering::Relaxed);
     requests.retain(|request| request.ended_ms > reset_ms);

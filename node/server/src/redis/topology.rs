@@ -104,8 +104,8 @@ pub(super) fn on_cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Rep
         (b"myid", []) => Ok(Reply::text(node_id(frontend, &frontend.host.name))),
         (b"keyslot", [key]) => Ok(Reply::count(hash_slot(key))),
         _ => Err(Reply::error(
-            "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; \
-             the command quorate manages the cluster",
+            "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; use the \
+             quorate CLI to manage the cluster",
         )),
     }
 }

@@ -118,7 +118,7 @@ impl Transaction {
             }
             (true, ..) => {
                 return Err(multi_key_error(
-                    "so a transaction after WATCH has only the watched key",
+                    "so a transaction after WATCH may use only the watched key",
                 ));
             }
         }

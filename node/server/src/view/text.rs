@@ -37,7 +37,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
     if timeout.is_zero() {
-        return Err("a timeout is longer than zero, for example 5s".to_owned());
+        return Err("a timeout must be longer than zero, for example 5s".to_owned());
     }
     Ok(timeout)
 }

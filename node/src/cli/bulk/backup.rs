@@ -68,14 +68,15 @@ const PAGES: usize = 4;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct BackupArgs {
-    /// Write the backup to this directory, or to an address in an object store, such as
-    /// `s3://bucket/monday`. An interrupted backup there is continued.
+    /// Destination directory, or an object store URL such as `s3://bucket/monday`. If it contains
+    /// an interrupted backup, that backup is resumed.
     #[arg(required = true)]
     target: Option<PathBuf>,
-    /// Copy only this bucket; may be given several times.
+    /// Back up only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
-    /// Copy only what has changed since this earlier backup. Keep that backup: a restore needs both.
+    /// Make an incremental backup of the changes since this earlier backup. Keep the earlier
+    /// backup, because a restore needs both.
     #[arg(long, value_name = "TARGET")]
     since: Option<PathBuf>,
     #[command(flatten)]
@@ -89,7 +90,7 @@ pub(crate) struct BackupArgs {
 /// The subcommands that only read a backup.
 #[derive(Debug, clap::Subcommand)]
 enum BackupCommand {
-    /// Read a whole backup, and report what is damaged.
+    /// Read an entire backup and report any corruption.
     #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
         /// The directory of the backup.
@@ -144,7 +145,10 @@ impl BackupArgs {
         let (folder, _lock) = Folder::create(target, &keys)?;
         let manifest = match Manifest::unfinished(&folder)? {
             _ if Manifest::exists(&folder)? => {
-                let message = format!("{} has a finished backup; choose a new one", folder.name());
+                let message = format!(
+                    "{} already contains a finished backup; choose a new directory",
+                    folder.name()
+                );
                 return Err(Failure::usage(message));
             }
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
@@ -154,16 +158,20 @@ impl BackupArgs {
         let earlier = BackupChain::below(&folder, &manifest, &bases)?;
         if let Some(earlier) = &earlier {
             for (folder, manifest) in &earlier.layers {
-                read::check(folder, manifest, "make a backup without --since")?;
+                read::check(folder, manifest, "make a full backup, without --since")?;
             }
         }
-        read::check(&folder, &manifest, "begin again in a new directory")?;
+        read::check(
+            &folder,
+            &manifest,
+            "start the backup again in a new directory",
+        )?;
         manifest.store(&folder)?;
         warn_of_hints(client).await?;
         let again = if keys.encrypts() && !keys.decrypts() {
-            "the same command with --identity FILE continues it"
+            "run the same command with --identity FILE to resume the backup"
         } else {
-            "the same command continues it"
+            "run the same command again to resume the backup"
         };
         let interrupted = tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
@@ -225,7 +233,8 @@ impl BackupArgs {
     ) -> Result<Manifest, Failure> {
         if manifest.recipients != folder.keys.recipients() {
             return Err(Failure::usage(format!(
-                "the interrupted backup in {} has other recipients; give the same, or choose a new directory",
+                "the interrupted backup in {} is encrypted to other recipients; specify the same \
+                 recipients, or choose a new directory",
                 folder.name()
             )));
         }
@@ -235,24 +244,27 @@ impl BackupArgs {
         let since = self.since.as_ref();
         let since = since.map(|since| Since::new(folder, &Folder::open(since, &folder.keys)?));
         let other = if manifest.cluster != cluster(client) {
-            "is of another cluster".to_owned()
+            "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.chosen {
-            format!("has other buckets: {}", manifest.chosen.join(", "))
+            format!(
+                "was started with other buckets: {}",
+                manifest.chosen.join(", ")
+            )
         } else if since
             .transpose()?
             .is_some_and(|since| manifest.since != Some(since))
         {
-            "builds on another backup, or on none".to_owned()
+            "was started with a different --since, or without that option".to_owned()
         } else {
             note(&format!(
-                "continuing the backup that began at {}",
+                "resuming the backup that started at {}",
                 manifest.began
             ));
             return Ok(manifest);
         };
         Err(Failure::usage(format!(
-            "the interrupted backup in {0} {other}. `{1} backup {0}` finishes it; for another one, \
-             choose a new directory",
+            "the interrupted backup in {0} {other}. Run `{1} backup {0}` to finish it, or choose \
+             a new directory for a new backup",
             folder.name(),
             program()
         )))
@@ -348,13 +360,13 @@ impl BucketCopy {
                 .any(|bucket| bucket.name == *name)
             {
                 note(&format!(
-                    "bucket {name} was dropped meanwhile, and is left out"
+                    "bucket {name} was dropped during the backup and is left out"
                 ));
                 manifest.chosen.retain(|chosen| chosen != name);
                 return Ok(manifest);
             }
             note(&format!(
-                "bucket {name} was swapped or created again, and is copied anew"
+                "bucket {name} was swapped or recreated during the backup; copying it again"
             ));
         }
     }
@@ -469,8 +481,9 @@ async fn warn_of_hints(client: &Client) -> Result<(), Failure> {
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
     if hints != 0 {
         note(&format!(
-            "{hints} hints wait for nodes that are down; a key may be missing if all its replicas \
-             are. `{} cluster wait-converged` waits for them",
+            "{hints} hints have not been delivered yet, so the backup may miss keys that were \
+             written while all their replicas were down. Run `{} cluster wait-converged` to wait \
+             for hinted handoff",
             program()
         ));
     }
@@ -507,7 +520,7 @@ fn report(
             " --identity FILE"
         };
         lines.push(format!(
-            "`{} backup verify {target}{identity}` reads it all",
+            "run `{} backup verify {target}{identity}` to check the entire backup",
             program()
         ));
         lines
@@ -551,7 +564,8 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
     let json = serde_json::to_value(&manifest).unwrap_or_default();
     out.answer(json, || {
         let since = manifest.since.as_ref();
-        let since = since.map(|since| format!(", builds on {}", show_key(since.target.as_bytes())));
+        let since =
+            since.map(|since| format!(", incremental since {}", show_key(since.target.as_bytes())));
         let mut lines = vec![format!(
             "{} to {}, cluster {}{}",
             manifest.began,

@@ -94,7 +94,12 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
         let (caller, result) = oneshot::channel();
         // If the queue is closed, `caller` is dropped, which is reported below.
         let _ = self.queue.send((operation, caller)).await;
-        let stopped = |_| Failure::new(ErrorCode::Internal, "a batch has ended without an answer");
+        let stopped = |_| {
+            Failure::new(
+                ErrorCode::Internal,
+                "a batch of requests ended without a response",
+            )
+        };
         Ok(result.await.map_err(stopped)??)
     }
 }

@@ -30,11 +30,11 @@ use crate::cli::{
 pub(crate) struct ExportArgs {
     /// The bucket.
     bucket: String,
-    /// The format of a line.
+    /// The output format.
     #[arg(long, value_enum, default_value_t = ExportFormat::Jsonl)]
     format: ExportFormat,
-    /// Wait for this many replicas in each read; the bucket's r if not given. With 1, a single
-    /// surviving replica is enough. Reading all replicas also repairs them.
+    /// Read quorum; defaults to the bucket's r. With 1, a single surviving replica is enough.
+    /// Reading from all replicas also repairs them.
     #[arg(long)]
     r: Option<u8>,
 }
@@ -148,7 +148,7 @@ impl TsvLosses {
     fn leave_out(&mut self, key: &[u8], why: &str) {
         if self.left_out == 0 {
             note(&format!(
-                "key {} has {why}, which is no tsv: left out",
+                "key {} was left out: it has {why}, which tsv cannot represent",
                 show_key(key)
             ));
         }
@@ -159,25 +159,27 @@ impl TsvLosses {
     fn print_summary(&self) -> u8 {
         if self.siblings != 0 {
             note(&format!(
-                "keys with siblings: {}, all printed; an import makes the last of them the value",
+                "keys with siblings: {}; all siblings were exported, but importing this file \
+                 keeps only the last one of each key",
                 self.siblings
             ));
         }
         if self.conflicts != 0 {
             note(&format!(
-                "documents with conflicts: {}; only jsonl holds the values that they do not show",
+                "documents with conflicts: {}; use --format jsonl to export the conflicting \
+                 values too",
                 self.conflicts
             ));
         }
         if self.expiring != 0 {
             note(&format!(
-                "keys that expire: {}; only jsonl holds their expiry",
+                "keys that expire: {}; use --format jsonl to export their expiry times too",
                 self.expiring
             ));
         }
         if self.left_out != 0 {
             note(&format!(
-                "{} values left out; jsonl can hold them",
+                "{} values left out; use --format jsonl to export them",
                 self.left_out
             ));
         }

@@ -29,19 +29,21 @@ const WAIT_STALLED: Duration = Duration::from_secs(30);
 /// begin again.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FeedArgs {
-    /// A bucket with a feed; `bucket set BUCKET --feed 24h` turns it on.
+    /// A bucket whose change feed is enabled, for example with `bucket set BUCKET --feed 24h`.
     bucket: String,
-    /// Go on from the cursor in this file, if it exists, and save the cursor there after each page.
+    /// Resume from the cursor in this file, if it exists, and save the cursor there after each
+    /// page.
     #[arg(long)]
     cursor_file: Option<PathBuf>,
-    /// Without a cursor, print only what changes from now on.
+    /// If there is no saved cursor, skip the initial snapshot and print only new changes.
     #[arg(long)]
     from_now: bool,
-    /// Only one of several equal parts of the keys, such as 1/4. A copy of a cursor file can be divided so.
+    /// Read only one shard of the feed: 1/4 is the first of four equal shards. To split an existing
+    /// consumer, give each shard a copy of its cursor file.
     #[arg(long)]
     part: Option<FeedPart>,
-    /// End once all writes are printed that a majority has acknowledged. Fails if some key lacks a majority
-    /// of its replicas for 30 seconds, or for --timeout.
+    /// Exit after printing all writes that a majority of replicas has acknowledged. Fails if a
+    /// majority of some key's replicas is unreachable for --timeout (30 seconds by default).
     #[arg(long)]
     until_current: bool,
 }
@@ -95,8 +97,9 @@ impl FeedArgs {
                     return Err(Failure::new(
                         ErrorCode::Unavailable,
                         format!(
-                            "the feed is not current, so changes may follow those that were printed. Check \
-                             `quorate cluster status`, and run this command again. The cause: {reason}"
+                            "the feed is not current, so the output may be missing changes. Check \
+                             `quorate cluster status`, and run this command again. Cause: \
+                             {reason}"
                         ),
                     ));
                 }
@@ -144,10 +147,10 @@ impl FeedArgs {
 
 /// Says why a page is stalled.
 fn stall(page: &FeedReply) -> String {
-    let reason = "some key cannot be read from a majority of its replicas";
+    let reason = "at least one key cannot be read from a majority of its replicas";
     match &page.silent[..] {
         [] => reason.to_owned(),
-        silent => format!("{reason} (no answer from {})", silent.join(", ")),
+        silent => format!("{reason} (no response from {})", silent.join(", ")),
     }
 }
 

@@ -70,7 +70,8 @@ const LINES_AT_ONCE: usize = 512;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
-const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
+const RESUME: &str = "import the same lines again. Until the import completes, some keys may have \
+    only some of their siblings";
 
 /// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
 ///
@@ -90,29 +91,31 @@ pub(crate) struct ImportArgs {
     bucket: String,
     /// The file; `-` is stdin.
     file: PathBuf,
-    /// The format of the file, if it cannot be seen from its first line.
+    /// The input format; by default it is detected from the first line.
     #[arg(long, value_enum)]
     format: Option<LineFormat>,
-    /// Take the key from this field or column. The first line of tsv must then name the columns, as in
-    /// csv. A JSON pointer names a nested field: `/_id/$oid`. Not needed for lines that export has written.
+    /// The field or column that contains the key. With this option, tsv needs a header line, as csv
+    /// does. Use a JSON pointer for a nested field: `/_id/$oid`. Not needed for the output of
+    /// export.
     #[arg(long)]
     key: Option<String>,
-    /// Take the sort key from this field, JSON pointer or column, for a sorted bucket. Sort keys are ordered
-    /// as bytes, so give numbers the same width.
+    /// The field, JSON pointer or column that contains the sort key, for a sorted bucket. Sort keys
+    /// are compared byte by byte, so pad numbers to the same width.
     #[arg(long, requires = "key")]
     sort: Option<String>,
-    /// Store this column of csv or tsv as a number instead of text, and its empty cells as null; may be given
-    /// several times. A row with anything else there fails.
+    /// Store this csv or tsv column as a number instead of a string; may be given several times.
+    /// Empty cells become null, and rows with a non-numeric value are rejected.
     #[arg(long, value_name = "COLUMN", requires = "key")]
     number: Vec<String>,
-    /// The database to take from a snapshot of Redis; without this option, database 0.
+    /// The database to import from a Redis snapshot; defaults to 0.
     #[arg(long, conflicts_with_all = ["format", "key"])]
     db: Option<u16>,
-    /// Replace all contents of the bucket by the file's, once every line is loaded; with a bad line, nothing
-    /// changes. Reads go on meanwhile, and writes are refused. Not for strong buckets. See bucket rollback.
+    /// Load the whole file, then replace the bucket's contents with it. If any line is invalid,
+    /// nothing changes. During the load, the bucket serves reads but rejects writes. Not supported
+    /// for strong buckets. Use `bucket rollback` to undo a swap.
     #[arg(long)]
     swap: bool,
-    /// Number of lines that are written at once. They share batches.
+    /// Number of lines to write concurrently. The writes are sent in batches.
     #[arg(long, default_value_t = KEYS_IN_PROGRESS, value_parser = clap::value_parser!(u16).range(1..=4096))]
     concurrency: u16,
 }
@@ -221,7 +224,8 @@ impl ImportArgs {
     fn with_advice(&self, mut failure: Failure) -> Failure {
         if failure.code == ErrorCode::UnknownBucket && self.is_named_like_snapshot() {
             failure.advice = Some(format!(
-                "for Redis clients: quorate bucket create {} --mode strong --value-bytes-max 4MiB",
+                "to create a bucket for Redis clients, run: quorate bucket create {} --mode \
+                 strong --value-bytes-max 4MiB",
                 self.bucket
             ));
         }
@@ -237,7 +241,8 @@ impl ImportArgs {
         }
         if expects_lines {
             return Err(Failure::usage(
-                "this is a snapshot of Redis, which takes neither --format nor --key; nothing was imported",
+                "the input is a Redis snapshot; nothing was imported. Run the command without \
+                 --format and --key",
             ));
         }
         Ok(true)
@@ -248,8 +253,8 @@ impl ImportArgs {
     fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
         if sniff::is_append_only(begin) {
             return Err(Failure::usage(
-                "this belongs to an append-only file of Redis, which is not read; nothing was imported. \
-                 Fetch a snapshot: redis-cli --rdb dump.rdb",
+                "the input is part of a Redis append-only file, which is not supported; nothing \
+                 was imported. Create a snapshot instead: redis-cli --rdb dump.rdb",
             ));
         }
         let format = match self.format {
@@ -259,20 +264,21 @@ impl ImportArgs {
         let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
         let problem = match (format, &self.key) {
             _ if is_guessed_tsv && !sniff::is_text(begin) => {
-                "this is not text in UTF-8; nothing was imported. If its lines are key, tab and \
-                 value all the same, say --format tsv"
+                "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
+                 and a binary value, use --format tsv"
             }
             (LineFormat::Tsv, None) if is_guessed_tsv && sniff::has_header(begin) => {
-                "the first line looks like the names of columns; nothing was imported. If it is, \
-                 name the column that contains the key with --key COLUMN. If it is a key and its \
-                 value, say --format tsv"
+                "the first line looks like a header with column names; nothing was imported. If \
+                 it is a header, select the key column with --key COLUMN. If it is a key and a \
+                 value, use --format tsv"
             }
             (LineFormat::Jsonl, None) if !looks_like_export(begin) => {
-                "the lines are not those of an export, so --key FIELD is needed: the field that \
-                 contains the key"
+                "the input was not written by `quorate export`; use --key FIELD to select the \
+                 field that contains the key"
             }
             (LineFormat::Jsonl, _) if !self.number.is_empty() => {
-                "--number is for csv and tsv, since lines of JSON are stored unchanged; nothing was imported"
+                "--number applies only to csv and tsv, because JSON lines are stored unchanged; \
+                 nothing was imported"
             }
             (LineFormat::Csv, None) => "csv needs --key COLUMN, the column that contains the key",
             _ => return Ok(format),
@@ -340,8 +346,8 @@ impl ImportRun<'_> {
     ) -> Result<ImportReport, Failure> {
         if self.bucket.mode == Mode::Counter {
             return Err(Failure::usage(
-                "a bucket of counters cannot take a snapshot of Redis; nothing was imported. In a \
-                 strong bucket, INCR counts exactly too",
+                "a Redis snapshot cannot be imported into a bucket of counters; nothing was \
+                 imported. Use a strong bucket, which also supports INCR",
             ));
         }
         let file = match file {
@@ -411,7 +417,8 @@ impl ImportRun<'_> {
         progress.end().await;
         ended.map_err(|mut failure| {
             if let done @ 1.. = tally.done_count() {
-                failure.message = format!("{failure}; at least {done} {unit} were imported before");
+                failure.message =
+                    format!("{failure}; at least {done} {unit} were imported before this error");
             }
             failure
         })?;

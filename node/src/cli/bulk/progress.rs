@@ -129,7 +129,7 @@ fn full_disks(status: &ClusterStatus, trouble: &str, resume: &str) -> Option<Fai
     );
     // The code is `unknown_outcome`, because the writes in progress may have been applied.
     (!full.is_empty()).then(|| Failure {
-        advice: Some(format!("free space, or add nodes; then {resume}")),
+        advice: Some(format!("free disk space or add nodes, then {resume}")),
         ..Failure::new(ErrorCode::UnknownOutcome, message)
     })
 }

@@ -35,7 +35,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AccessCommand {
-    /// Replace the buckets that a user's scoped credentials may use; without a pattern, remove them all.
+    /// Set the buckets that a user's scoped credentials can access, replacing earlier grants.
+    /// Without a pattern, remove all of the user's grants.
     #[command(after_help = examples(&["access grant shop --write 'shop-*' --read prices"]))]
     Grant {
         /// The name in the user's tokens and certificates.
@@ -47,7 +48,7 @@ pub(crate) enum AccessCommand {
         #[arg(long, value_name = "PATTERN", num_args = 1..)]
         write: Vec<String>,
     },
-    /// End the access of a user, a token or a certificate, on all nodes.
+    /// Revoke a user, a token or a certificate on all nodes.
     #[command(after_help = examples(&[
         "access revoke shop",
         "access revoke --id 5f0c1e9a7b3d2c48",
@@ -60,10 +61,10 @@ pub(crate) enum AccessCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Take a revocation back. All old credentials that it has stopped work again.
+    /// Undo a revocation. All credentials that it blocked become valid again.
     #[command(after_help = examples(&["access reinstate shop"]))]
     Reinstate(SubjectArgs),
-    /// Show grants, revocations, and the credentials that have connections.
+    /// Show grants, revocations, and the credentials of connected clients.
     #[command(after_help = examples(&["access list"]))]
     List,
 }
@@ -71,7 +72,8 @@ pub(crate) enum AccessCommand {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct SubjectArgs {
-    /// A user: all tokens and certificates with this name, also future ones.
+    /// The user to revoke. This covers all tokens and certificates with that name, including future
+    /// ones.
     name: Option<String>,
     /// One token or certificate, by the id that `tls token` and `access list` show.
     #[arg(long)]
@@ -87,7 +89,8 @@ impl SubjectArgs {
             name.trim().starts_with(token::PREFIX) && name.len() > TOKEN_LIKE_BYTES
         }) {
             return Err(Failure::usage(
-                "that is a token, not a name; nothing was changed: give its user's name, or its id with --id",
+                "expected a user name, but got a token; nothing was changed. Specify the name of \
+                 the token's user, or the token's id with --id",
             ));
         }
         Ok(match (&self.cert, self.id) {
@@ -101,7 +104,11 @@ impl SubjectArgs {
 fn id_in(file: &Path) -> Result<CredentialId, Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
     let mut ids = BTreeSet::new();
-    let unreadable = |error: pem::Error| bad(&format!("no certificate can be read ({error})"));
+    let unreadable = |error: pem::Error| {
+        bad(&format!(
+            "cannot read a certificate from the file ({error})"
+        ))
+    };
     for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
         let certificate = certificate.map_err(unreadable)?;
         // Revoking the CA's certificate by mistake would succeed, and end no access.
@@ -113,7 +120,7 @@ fn id_in(file: &Path) -> Result<CredentialId, Failure> {
         let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
         let all = listed(&all);
         return Err(bad(&format!(
-            "it has several certificates, so give each with --id: {all}"
+            "the file contains several certificates; revoke each one with --id: {all}"
         )));
     }
     ids.pop_first()
@@ -140,7 +147,7 @@ async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option
     );
     let (Ok(Ok(status)), Ok(Ok(access))) = (status, access) else {
         return Ok(Some(format!(
-            "could not check that {name} is a user; a node needs --cert"
+            "could not check that {name} is a user; to revoke a node, use --cert"
         )));
     };
     if status.nodes.iter().any(|node| node.name == name) {
@@ -153,8 +160,8 @@ async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option
         || access.in_use.iter().any(|used| used.user == name);
     Ok((!is_known).then(|| {
         format!(
-            "no grant or connection of {name} was found; if the name is wrong, `access list` shows those \
-             in use, and `access reinstate {name}` undoes this"
+            "no grant or connection of {name} was found; if the name is wrong, undo this with \
+             `access reinstate {name}` and look up the name with `access list`"
         )
     }))
 }
@@ -182,12 +189,14 @@ fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
         let ids = match subject {
             Subject::Credential(id) => format!("\"{id}\""),
             Subject::User(name) => format!(
-                "the ids of {name} (`tls token` has printed them, and `access revoke --cert FILE` shows one \
-                 as it tries to revoke it; `access list` may lack some)"
+                "the credential ids of {name} (printed by `tls token` when it creates a token, \
+                 and by `access revoke --cert FILE` when it tries to revoke a certificate; \
+                 `access list` may not show them all)"
             ),
         };
         failure.message = format!(
-            "{}; without a majority, add {ids} to revoked_tokens in each node.toml, and send SIGHUP",
+            "{}; to revoke access while no majority is available, add {ids} to revoked_tokens in \
+             each node.toml, and send SIGHUP to the nodes",
             failure.message
         );
     }
@@ -262,7 +271,8 @@ impl AccessCommand {
                 "all nodes have confirmed".to_owned()
             } else {
                 format!(
-                    "not confirmed by {}: the old rules hold there until the other nodes are reached",
+                    "not confirmed by {}: these nodes enforce the old rules until they can reach \
+                     the rest of the cluster",
                     listed(&unconfirmed)
                 )
             };
@@ -328,7 +338,7 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
         ];
         lines.extend(table(columns.map(Left), in_use));
         if !reply.unconfirmed.is_empty() {
-            lines.push(format!("no answer from {}", listed(&reply.unconfirmed)));
+            lines.push(format!("no response from {}", listed(&reply.unconfirmed)));
         }
         lines
     })

@@ -41,7 +41,8 @@ pub(crate) enum BucketCommand {
         #[command(flatten)]
         settings: BucketArgs,
     },
-    /// Change the settings of a bucket. Another --n or --placement is staged, for ring plan and ring commit.
+    /// Change the settings of a bucket. A change of --n or --placement is only staged; apply it
+    /// with `ring plan` and `ring commit`.
     #[command(after_help = examples(&["bucket set carts --r 1 --w 3", "bucket set carts --n 5"]))]
     Set {
         /// The bucket's name.
@@ -58,24 +59,27 @@ pub(crate) enum BucketCommand {
     /// Show all buckets.
     #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
-    /// Go back to the contents before the last import --swap. The present ones are kept until the next swap.
+    /// Roll a bucket back to its version before the last `import --swap`. The current version is
+    /// retained until the next swap.
     #[command(after_help = examples(&["bucket rollback prices"]))]
     Rollback {
-        /// The bucket's name; or that of kept contents to go to, from bucket show.
+        /// Bucket to roll back, or a retained version listed by `bucket show`.
         name: String,
     },
-    /// End an unfinished import --swap: delete what it has loaded, and take writes again.
+    /// Cancel an unfinished `import --swap`: delete the data loaded so far and accept writes again.
     #[command(after_help = examples(&["bucket cancel-load prices"]))]
     CancelLoad {
         /// The bucket's name.
         name: String,
     },
-    /// Delete the contents that a bucket keeps from before a swap or a rollback.
+    /// Delete the old versions of a bucket that were retained after a swap or a rollback.
     #[command(after_help = examples(&["bucket free prices --yes"]))]
     Free {
-        /// The bucket's name; or that of kept contents, from bucket show, to delete only those.
+        /// Bucket whose retained versions to delete, or one retained version listed by `bucket
+        /// show`.
         name: String,
-        /// Confirm that the kept contents will be lost, with any late writes.
+        /// Confirm that the retained versions will be lost, including writes that they received
+        /// after the load began.
         #[arg(long)]
         yes: bool,
     },
@@ -93,51 +97,55 @@ pub(crate) enum BucketCommand {
 /// A bucket's settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BucketArgs {
-    /// Keep this many replicas of each key; 3 if not given. While the ring has fewer nodes, every node
-    /// holds a replica, and quorums count only these replicas.
+    /// Replication factor; defaults to 3. While the ring has fewer nodes than this, every node
+    /// holds a replica, and quorums count only those replicas.
     #[arg(long)]
     n: Option<u8>,
-    /// Keep the replicas in the sites of this placement; see ring stage placement. With several sites, use
-    /// this instead of --n.
+    /// The placement that defines the number of replicas in each site (data centre); see `ring
+    /// stage placement`. In a cluster with several sites, use this instead of --n.
     #[arg(long, conflicts_with = "n")]
     placement: Option<String>,
-    /// Replicas a read waits for.
+    /// Read quorum: the number of replicas that must respond to a read.
     #[arg(long)]
     r: Option<u8>,
-    /// Durable replicas a write waits for.
+    /// Write quorum: the number of replicas that must have a write on disk.
     #[arg(long)]
     w: Option<u8>,
-    /// Primaries that must be among the replicas that answer a read.
+    /// How many of the responses to a read must come from primary replicas rather than fallback
+    /// nodes.
     #[arg(long)]
     pr: Option<u8>,
-    /// Primaries that must be among the replicas that acknowledge a write.
+    /// How many of the acknowledgements of a write must come from primary replicas rather than
+    /// fallback nodes.
     #[arg(long)]
     pw: Option<u8>,
-    /// Whether fallbacks may replace unavailable primaries.
+    /// Whether to use sloppy quorums, in which fallback nodes stand in for unavailable primary
+    /// replicas.
     #[arg(long)]
     sloppy: Option<bool>,
-    /// Choose how concurrent writes end. siblings: all are kept; lww: the last write wins, and the
-    /// others are lost; strong: each key is linearizable, and needs a majority of its replicas; counter:
-    /// each key is an integer, and increments add up; document: each key is a JSON object, and changes
-    /// merge field by field.
+    /// How concurrent writes are resolved. siblings: all values are kept for the client to merge;
+    /// lww: the last write wins, and the others are lost; strong: each key is linearizable, and
+    /// needs a majority of its replicas; counter: each key is an integer, and increments add up;
+    /// document: each key is a JSON object, and changes merge field by field.
     #[arg(long)]
     mode: Option<Mode>,
     /// Make each key a collection of items, in the order of their sort keys.
     #[arg(long)]
     sorted: bool,
-    /// Turn the change feed on, and keep its log this long, such as 24h; 0s turns it off.
+    /// Enable the change feed with this retention period, such as 24h; 0s disables it.
     #[arg(long, value_parser = parse_duration)]
     feed: Option<Duration>,
     /// Default time to live; 0s means no expiry.
     #[arg(long, value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Largest value, for example 1MiB.
+    /// Maximum size of a value, for example 1MiB.
     #[arg(long, value_parser = parse_size)]
     value_bytes_max: Option<u32>,
-    /// Number of siblings that causes a warning.
+    /// Number of siblings (concurrent values of one key) that causes a warning.
     #[arg(long)]
     siblings_warn: Option<u32>,
-    /// Refuse writes without a context from this many siblings on; every 100 siblings may total 8 MiB.
+    /// Reject writes without a context once a key has this many siblings. A key's siblings may
+    /// total 8 MiB, or proportionally more if this limit is above 100.
     #[arg(long)]
     siblings_max: Option<u32>,
 }
@@ -187,14 +195,14 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
     let mut lines = vec![bucket_line(bucket)];
     if let Some(load) = bucket.open_load() {
         lines.push(format!(
-            "  {}: being loaded; the bucket takes no writes",
+            "  {}: being loaded; the bucket rejects writes",
             load.contents
         ));
     }
     for kept in bucket.kept() {
         let purpose = if kept.previous { " for a rollback" } else { "" };
         let end = if kept.may_have_late_writes {
-            "bucket free, since it may have late writes"
+            "you run `bucket free`, because it may contain late writes"
         } else {
             "the next swap"
         };
@@ -290,7 +298,8 @@ async fn set(
         let mut failure = Failure::from(error);
         if has_settings {
             failure.message = format!(
-                "the other settings are applied, but staging has failed: {}",
+                "the other settings were applied, but the replication change could not be staged: \
+                 {}",
                 failure.message
             );
         }
@@ -344,7 +353,8 @@ impl BucketCommand {
                     .any(|kept| kept.previous && kept.may_have_late_writes)
                 {
                     note(
-                        "a node that is out of reach serves the replaced contents until it is back",
+                        "an unreachable node keeps serving the version from before the rollback \
+                         until it reconnects",
                     );
                 }
                 info
@@ -364,7 +374,8 @@ impl BucketCommand {
             }
             Self::Free { yes: false, .. } => {
                 return Err(Failure::usage(
-                    "this deletes the kept contents for good, with any late writes; add --yes to confirm",
+                    "this permanently deletes retained versions of the bucket, including any late \
+                     writes to them; add --yes to confirm",
                 ));
             }
             Self::Free { name, yes: true } => free(client, name).await?,

@@ -20,7 +20,7 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 /// Ask whether nodes may stop now; exit code 6 if not.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// The nodes that are to stop, for example n2 or n2,n3.
+    /// The nodes that you want to stop, for example n2 or n2,n3.
     #[arg(
         long,
         required_unless_present = "down_site",
@@ -28,7 +28,7 @@ pub(crate) struct CheckArgs {
         value_name = "NODE[,NODE]"
     )]
     down: Vec<String>,
-    /// The sites whose nodes are all to stop, or might be lost.
+    /// Check the effect of stopping or losing all nodes of these sites.
     #[arg(long, value_delimiter = ',', value_name = "SITE[,SITE]")]
     down_site: Vec<String>,
 }
@@ -217,7 +217,8 @@ fn reasons(
     if status.ring_state != Phase::Stable {
         let state = &status.ring_state;
         reasons.push(format!(
-            "the ring is {state}: the change needs every node that takes part"
+            "the ring is {state}: the ring change cannot finish unless all participating nodes \
+             are up"
         ));
     }
     for node in &status.nodes {
@@ -256,30 +257,29 @@ fn remarks(
         let name = &node.name;
         if node.rebuilding {
             remarks.push(format!(
-                "{name} is being rebuilt and does not count for reads"
+                "{name} is being rebuilt and does not count towards read quorums"
             ));
         }
         if node.disk_low.is_some() {
-            remarks.push(format!(
-                "{name} has little disk space, and may refuse writes"
-            ));
+            remarks.push(format!("{name} is low on disk space and may reject writes"));
         }
         if node.behind_keys > 0 {
             let keys = node.behind_keys;
-            remarks.push(format!("{name} is behind in {keys} keys"));
+            remarks.push(format!("{name} is behind other replicas by {keys} keys"));
         }
     }
     if !after.has_majority() {
         let (left, all) = after.members();
         remarks.push(format!(
-            "with {left} of {all} members neither the ring nor buckets can be changed"
+            "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
+             changed"
         ));
         let spans_sites = |bucket: &&BucketInfo| after.ring.counts(bucket.placement()).count() > 1;
         let strong = buckets.iter().filter(|bucket| bucket.mode == Mode::Strong);
         remarks.extend(strong.filter(spans_sites).map(|bucket| {
             format!(
-                "a node that restarts meanwhile cannot vote on the strong keys of {}; a witness prevents \
-                 that",
+                "a node that restarts during the outage cannot vote on the strong keys of bucket \
+                 {}; a witness node in a third site prevents this",
                 bucket.name
             )
         }));
@@ -317,7 +317,7 @@ fn losses(
                 |seconds| format!("the last {}", duration(seconds + 1)),
             );
             losses.push(format!(
-                "{} may lack what {} has acknowledged in {time}",
+                "{} may be missing writes that {} acknowledged during {time}",
                 lag.site, site.name
             ));
         }
@@ -408,7 +408,7 @@ impl CheckArgs {
             });
         }
         let absent = after.gone.iter().filter(|name| !down.contains(name));
-        let absent = absent.map(|name| format!("{name} is down or does not answer"));
+        let absent = absent.map(|name| format!("{name} is down or not responding"));
         let reasons: Vec<String> = absent.chain(reasons).chain(losses).collect();
         let message = format!("{names} should not stop now: {}", reasons.join("; "));
         let mut failure = Failure::new(ErrorCode::Conflict, message);
@@ -499,7 +499,7 @@ mod tests {
         };
         let after = after(&ring, &["n1"], &[]);
         let down = ["n1".to_owned()];
-        let remark = "n2 has little disk space, and may refuse writes";
+        let remark = "n2 is low on disk space and may reject writes";
         assert_eq!(remarks(&status, &after, &[], &down), [remark]);
         assert!(reasons(&status, &[], &after, &down).is_empty());
     }

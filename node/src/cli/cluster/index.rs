@@ -41,11 +41,11 @@ pub(crate) enum IndexCommand {
         name: String,
         /// The JSON pointer to the field. If it is an array, each element is indexed.
         pointer: String,
-        /// Index numbers, ordered by size, instead of strings.
+        /// Index numbers, in numeric order, instead of strings.
         #[arg(long)]
         number: bool,
     },
-    /// Show the indexes of a bucket, how far they are built, and how many keys they have skipped.
+    /// Show the indexes of a bucket, their build progress, and how many keys they have skipped.
     #[command(after_help = examples(&["index list users"]))]
     List {
         /// The bucket.
@@ -59,7 +59,7 @@ pub(crate) enum IndexCommand {
         /// The index's name.
         name: String,
     },
-    /// Drop an index. The values stay.
+    /// Drop an index. The bucket's data is not affected.
     #[command(after_help = examples(&["index drop users by-age"]))]
     Drop {
         /// The bucket.
@@ -132,8 +132,9 @@ impl SkippedKeys {
 
     fn advice(self, bucket: &str, index: &str) -> Option<String> {
         let command = format!("{} find {bucket} {index} --skipped", program());
-        (self.count > 0)
-            .then(|| format!("{index} has skipped values of {self} keys; `{command}` shows them"))
+        (self.count > 0).then(|| {
+            format!("{index} has skipped values of {self} keys; run `{command}` to list them")
+        })
     }
 }
 

@@ -37,20 +37,21 @@ const WAIT: Duration = Duration::from_mins(10);
 /// Stage a change of the ring.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum Stage {
-    /// Give nodes that have joined the cluster their share of the data.
+    /// Add nodes to the ring, so that they own partitions. They must have joined the cluster
+    /// already.
     #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
     Join {
-        /// The nodes' names, as in cluster status. All are staged, or none.
+        /// The node names shown by `cluster status`. If one node cannot be staged, none is.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Put the nodes in this zone, whatever their own settings say.
+        /// Put the nodes in this zone, overriding their own configuration.
         #[arg(long)]
         zone: Option<String>,
-        /// Give the nodes this weight, whatever their own settings say.
+        /// Give the nodes this weight, overriding their own configuration.
         #[arg(long)]
         weight: Option<u32>,
     },
-    /// Move a node's data to the other nodes, and remove it from the ring.
+    /// Decommission a node: move its data to the other nodes and remove it from the ring.
     #[command(after_help = examples(&["ring stage leave n3"]))]
     Leave {
         /// The node's name.
@@ -61,16 +62,17 @@ pub(crate) enum Stage {
     Remove {
         /// The node's name.
         node: String,
-        /// Confirm that the node is gone for good: data that no other node has is lost.
+        /// Confirm that the node is permanently lost, along with any data that no other node has.
         #[arg(long, required = true)]
         dead: bool,
     },
-    /// Replace a live member by a node that has joined. For a dead member, stage remove and join instead.
+    /// Replace a live ring member with a new node. For a dead member, stage remove and join
+    /// instead.
     #[command(after_help = examples(&["ring stage replace n3 n4"]))]
     Replace {
         /// The name of the member to replace.
         old: String,
-        /// The name of the new node, which must not be a member yet.
+        /// The name of the new node, which must have joined the cluster but not the ring.
         new: String,
     },
     /// Change a node's share of the data.
@@ -89,13 +91,14 @@ pub(crate) enum Stage {
         /// The node's new zone.
         zone: String,
     },
-    /// Define how many replicas each site has, or change that for all buckets with this placement.
+    /// Create or change a placement: the number of replicas in each site. A change affects all
+    /// buckets that use the placement.
     #[command(after_help = examples(&["ring stage placement world eu=3,us=3"]))]
     Placement {
         /// The placement's name, for bucket create --placement.
         name: String,
-        /// The replicas in each site, such as eu=3,us=3. The first site serves the clients of all sites that
-        /// are not named.
+        /// The number of replicas in each site, such as eu=3,us=3. Clients in unlisted sites are
+        /// served by the first site.
         #[arg(value_name = "SITE=N[,SITE=N]")]
         counts: SiteCounts,
     },
@@ -195,14 +198,14 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     lines.extend(table(columns, rows));
     let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
     lines.push(format!(
-        "{} replicas move, about {}; {:.1}% of all, the minimum is {:.1}%",
+        "{} replicas move, about {}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
         plan.moves.len(),
         size(bytes),
         fraction(plan.moved_share_ppm) * 100.0,
         fraction(plan.minimum_share_ppm) * 100.0,
     ));
     lines.push(format!(
-        "fullest node {:.2} of the mean (was {:.2})",
+        "fullest node: {:.2} times the mean (was {:.2})",
         fraction(plan.balance_after_ppm),
         fraction(plan.balance_before_ppm),
     ));
@@ -222,11 +225,12 @@ const REPORTS_WITHIN: Duration = Duration::from_secs(15);
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CommitArgs {
-    /// Apply the plan although a majority of the members is gone for good; needs the cluster's name.
-    /// Stop the missing members first: if they are only cut off, every lock can have two holders.
+    /// Apply the plan even though a majority of the members is permanently lost; requires the
+    /// cluster's name. Make sure that the missing members are stopped. If they are still running
+    /// behind a network partition, two clients can hold the same lock.
     #[arg(long)]
     force: bool,
-    /// The plan's digest; with --force the cluster's name and the digest.
+    /// The digest printed by `ring plan`; with --force, the cluster's name followed by the digest.
     #[arg(required = true, num_args = 1..=2)]
     words: Vec<String>,
 }
@@ -237,7 +241,8 @@ impl CommitArgs {
             (true, [cluster, digest]) => (Some(cluster.clone()), digest.clone()),
             (false, [digest]) => (None, digest.clone()),
             _ => {
-                let usage = "quorate ring commit DIGEST, or commit --force CLUSTER-NAME DIGEST";
+                let usage = "usage: quorate ring commit DIGEST, or quorate ring commit --force \
+                    CLUSTER-NAME DIGEST";
                 return Err(Failure::usage(usage));
             }
         };
@@ -366,8 +371,8 @@ fn blocked(answer: &RingStatus) -> Option<String> {
         "the change waits for"
     };
     Some(format!(
-        "{what} nodes that are down: {down}. Start them. Give up those that are lost \
-         for good: quorate ring stage remove NODE --dead, then quorate ring plan"
+        "{what} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
+         it: quorate ring stage remove NODE --dead, then quorate ring plan"
     ))
 }
 
@@ -428,7 +433,8 @@ pub(crate) async fn transfer_share(
     };
     out.answer(json!({ "percent": percent }), || {
         vec![format!(
-            "rebuilds, ring changes and hints get at least {percent} % of a busy node's time"
+            "rebuilds, rebalancing and hinted handoff get at least {percent} % of a busy node's \
+             time"
         )]
     })
 }

@@ -14,7 +14,7 @@ pub(crate) struct RingShowArgs {
     /// Show only this partition.
     #[arg(long)]
     partition: Option<u32>,
-    /// Show the partition and nodes of this key.
+    /// Show the partition and preference list of this key.
     #[arg(long, num_args = 2, value_names = ["BUCKET", "KEY"], conflicts_with = "partition")]
     key: Option<Vec<OsString>>,
 }
@@ -30,7 +30,10 @@ impl RingShowArgs {
             PartitionView::of_token(ring, token, about.placement())
         } else if let Some(partition) = self.partition {
             if partition >= ring.partitions().count() {
-                let message = format!("there are {} partitions", ring.partitions().count());
+                let message = format!(
+                    "--partition is out of range: there are {} partitions, numbered from 0",
+                    ring.partitions().count()
+                );
                 return Err(Failure::usage(message));
             }
             PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)

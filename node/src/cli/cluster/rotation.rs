@@ -36,8 +36,8 @@ pub(super) fn lockout(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String>
         .collect();
     (!peers.is_empty()).then(|| {
         format!(
-            "{} could not connect to {} again, because a certificate is of a CA that the other side \
-             does not trust: see quorate cluster status",
+            "{} would be unable to reconnect to {}, because one side's certificate was issued by \
+             a CA that the other side does not trust: see quorate cluster status",
             node.name,
             peers.join(", ")
         )

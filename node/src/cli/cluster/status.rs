@@ -186,17 +186,19 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     let most = 2 * down > nodes.len();
     let remarks = about_each(&|node| remarks(node, most || lost.contains(&node.site.as_str())));
     let remarks = remarks.into_iter().chain(lost.iter().map(|site| {
-        format!("site {site} is down, or cut off from here. To see what that costs: quorate cluster check \
-             --down-site {site}")
+        format!(
+            "site {site} is down or unreachable from here. To see the impact: quorate cluster \
+             check --down-site {site}"
+        )
     }));
-    let alone = "most members look down from here, but they may only be cut off. If they are lost for \
-                 good, make sure that they are stopped: then quorate ring stage remove NODE --dead for \
-                 each, and quorate ring plan";
+    let alone = "most members appear to be down, but the cause may be a network partition. If \
+        they are permanently lost, make sure that they are stopped, run quorate ring stage \
+        remove NODE --dead for each, and then quorate ring plan";
     let remarks = remarks.chain(most.then(|| alone.to_owned()));
     let mut failures = unreachable(nodes);
     if is_summary && failures.len() > FAILURES_SHOWN {
         let more = failures.split_off(FAILURES_SHOWN).len();
-        failures.push(format!("{more} more connections between nodes fail"));
+        failures.push(format!("{more} more connections between nodes are failing"));
     }
     let remarks = remarks.chain(failures).chain(stuck(nodes));
     let remarks = remarks.chain(unfinished_step(nodes));
@@ -244,10 +246,10 @@ fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
 fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
     (2 * rebuilding > nodes.len()).then(|| {
-        "most members have lost their data, so this does not end by itself: stop them, give them up \
-         (quorate ring stage remove NODE --dead, then quorate ring plan), and let them join again \
-         with empty directories. Keep the old ones: their quarantines may hold the only copies \
-         (quorate salvage NODE)"
+        "most members have lost their data, so they cannot rebuild automatically. Stop them, \
+         remove them (quorate ring stage remove NODE --dead, then quorate ring plan), and let \
+         them join again with empty data directories. Keep the old directories: their \
+         quarantined records may be the only copies (quorate salvage NODE)"
             .to_owned()
     })
 }
@@ -257,44 +259,45 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
     let name = &node.name;
     let mut remarks = Vec::new();
     match node.state {
-        NodeState::Suspect => remarks.push(format!("{name} does not answer; it may be down")),
+        NodeState::Suspect => remarks.push(format!("{name} is not responding; it may be down")),
         NodeState::Down if is_told => {}
         NodeState::Down => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),
         NodeState::Joining if node.applicant => remarks.push(format!(
-            "{name} asks to join. If it is yours, give it access to all data: quorate ring stage join {name}"
+            "{name} asks to join. Joining gives it access to all data, so continue only if you \
+             recognise the node: quorate ring stage join {name}"
         )),
         NodeState::Up | NodeState::Joining | NodeState::Leaving if !node.has_answered() => {
             remarks.push(format!(
-                "{name} has not answered; it may be starting or stopping"
+                "{name} has not responded; it may be starting or stopping"
             ));
         }
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
     if let Some(free) = node.disk_low {
         remarks.push(format!(
-            "{name} has only {} of its disk free, and takes no new values: delete data, free \
-             space, or add nodes",
+            "{name} has only {} of its disk free and rejects new values: delete data, free space, \
+             or add nodes",
             size(free)
         ));
     }
     if node.gaps > 0 {
         remarks.push(format!(
-            "{name} has lost records with a damaged block. It rebuilds them by itself, once all their \
-             other replicas are up and the ring is stable"
+            "{name} has lost the records in a corrupt block. It rebuilds them automatically once \
+             all their other replicas are up and the ring is stable"
         ));
     }
     if node.rebuilding {
         remarks.push(format!(
-            "{name} is rebuilding: its copies do not count for reads"
+            "{name} is rebuilding: its replicas do not count towards read quorums"
         ));
     }
     if node.quarantine > 0 {
         let count = node.quarantine;
         remarks.push(format!(
-            "{name} has {count} records in quarantine that may have been deleted since: quorate \
-             salvage {name}"
+            "{name} has {count} records in quarantine because they could bring back deleted data. \
+             To review them: quorate salvage {name}"
         ));
     }
     if let Some(left) = expires_in(node).filter(|left| *left < EXPIRES_SOON) {
@@ -315,8 +318,8 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
         let count = node.corrupt;
         let repaired = node.repaired;
         remarks.push(format!(
-            "{name} has found {count} damaged records and repaired {repaired}; its disk may be \
-             failing: quorate verify"
+            "{name} has found {count} corrupt records and repaired {repaired}; its disk may be \
+             failing. To check all replicas: quorate verify"
         ));
     }
     remarks
@@ -373,7 +376,7 @@ mod tests {
         };
         let mut lines = status_lines(&status, false);
         lines.retain(|line| line.starts_with('!'));
-        let remark = "! n2 has not answered; it may be starting or stopping";
+        let remark = "! n2 has not responded; it may be starting or stopping";
         assert_eq!(lines, [remark]);
     }
 
@@ -409,7 +412,7 @@ mod tests {
             "90 of 100 up",
             "\nn100 ",
             "! n99 has only 1.0 MiB",
-            "remove n10 --dead\n  likewise n20, n30,",
+            "remove n10 --dead\n  also affects n20, n30,",
             "and 77 more\n",
             "! 97 more connections",
         ] {

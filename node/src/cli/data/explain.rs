@@ -94,7 +94,7 @@ fn agreement_text(agreement: &AgreementReport) -> String {
         round(&agreement.round)
     );
     if !agreement.accepted {
-        text.push_str(", a copy that does not count for a majority");
+        text.push_str(", a copy that does not count towards a majority");
     }
     if agreement.promised != agreement.round {
         text = format!("{text}; promised {}", round(&agreement.promised));

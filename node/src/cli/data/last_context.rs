@@ -62,8 +62,10 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<C
         Ok(LastAnswer::All(context)) => return Ok(Some(context)),
         Ok(LastAnswer::Nothing) => return Ok(None),
         Ok(LastAnswer::Part) => format!("key {shown} has values that you have not read yet"),
-        Err(NoContext::Unknown) => format!("there is no last context of key {shown}"),
-        Err(NoContext::Foreign) => format!("the last context of key {shown} is of another cluster"),
+        Err(NoContext::Unknown) => format!("no context is saved for key {shown}"),
+        Err(NoContext::Foreign) => {
+            format!("the saved context for key {shown} belongs to another cluster")
+        }
     };
     let sort = (!key.sort.is_empty()).then(|| format!(" --sort {}", quote(&key.sort)));
     let bucket = quote(bucket.as_bytes());
@@ -74,7 +76,8 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<C
     );
     Err(Failure {
         advice: Some(
-            "get --show-context prints a context, which --context takes instead of `last`"
+            "you can also print a context with get --show-context, and pass it to --context \
+             instead of `last`"
                 .to_owned(),
         ),
         ..Failure::new(ErrorCode::BadContext, message)

@@ -86,7 +86,7 @@ pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String>
     let answered = match got.fallbacks {
         0 => format!("{} of {} replicas answered", got.answered, got.asked),
         some => format!(
-            "{} replicas answered, and {some} nodes that keep writes for those that are down",
+            "{} replicas answered, plus {some} fallback nodes standing in for unavailable replicas",
             got.answered.saturating_sub(some)
         ),
     };
@@ -108,7 +108,8 @@ pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String>
         .any(|version| !version.conflicts.is_empty())
     {
         lines.push(
-            "to resolve:  patch each such field with the value that it should have".to_owned(),
+            "to resolve:  patch each conflicting field with the value that it should have"
+                .to_owned(),
         );
     }
     lines

@@ -36,10 +36,10 @@ pub(crate) struct LockArgs {
     bucket: String,
     /// The lock's key.
     key: OsString,
-    /// How long the lock outlasts a holder that has died.
+    /// Lease duration: how long the lock stays held if its holder crashes.
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     lease: Duration,
-    /// Give up with exit code 4 if the lock is not free within this time.
+    /// Exit with code 4 if the lock cannot be acquired within this time.
     #[arg(long, value_parser = parse_duration)]
     wait: Option<Duration>,
     /// The command and its arguments, after `--`.
@@ -60,7 +60,7 @@ impl LockArgs {
         released.map_err(|error| {
             Failure::new(
                 ErrorCode::Conflict,
-                format!("the command has ended, but: {error}"),
+                format!("the command has finished, but releasing the lock failed: {error}"),
             )
         })?;
         Ok(code)
@@ -87,7 +87,7 @@ impl LockArgs {
             )
             .await;
         };
-        let message = "the lock was not free in time; the command has not run";
+        let message = "timed out waiting for the lock; the command has not run";
         tokio::select! {
             lock = lock.acquire() => Ok(lock?),
             () = tell => Err(Failure::new(ErrorCode::UnknownOutcome, message)),

@@ -26,28 +26,29 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// The options of all queries.
 #[derive(Debug, clap::Args)]
 struct QueryArgs {
-    /// Only what begins with this prefix.
+    /// Match only sort keys or indexed values that begin with this prefix.
     #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     prefix: Option<OsString>,
-    /// The lower bound, which is included; also with --reverse.
+    /// The lower bound (inclusive). --reverse does not swap the bounds.
     #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     from: Option<OsString>,
-    /// The upper bound, which is excluded.
+    /// The upper bound (exclusive).
     #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     to: Option<OsString>,
     /// Descending order.
     #[arg(long)]
     reverse: bool,
-    /// Stop after this many. If more may follow, a cursor is shown; in JSON, with the last one.
+    /// Maximum number of results. If more may follow, a cursor is printed; in JSON output, it is
+    /// part of the last result.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Go on where the same query has stopped.
+    /// Resume from a cursor that the same query returned earlier.
     #[arg(long, allow_hyphen_values = true, value_parser = Cursor::from_text)]
     cursor: Option<Cursor>,
-    /// Replicas that must answer; the bucket's r if not given.
+    /// Read quorum: the number of replicas that must respond. Defaults to the bucket's r.
     #[arg(long)]
     r: Option<u8>,
-    /// Print only the number. It takes as long as reading all of them.
+    /// Print only the number of results. Counting takes as long as reading them all.
     #[arg(long)]
     count: bool,
     #[command(flatten)]
@@ -64,7 +65,8 @@ pub(crate) struct ItemsArgs {
     key: OsString,
     #[command(flatten)]
     query: QueryArgs,
-    /// Delete the items, one by one. Values that are written meanwhile stay. If it fails, repeat it.
+    /// Delete the matching items one by one, not atomically. Values that are written concurrently
+    /// are kept. If the command fails, run it again.
     #[arg(long, conflicts_with = "count")]
     delete: bool,
 }
@@ -76,11 +78,12 @@ pub(crate) struct FindArgs {
     bucket: String,
     /// The name of the index; `index list` shows them.
     index: String,
-    /// The field's exact value. Without it and without bounds, all keys that have the field are found.
+    /// The exact value to look for. Without a value or bounds, all keys that have the field are
+    /// returned.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// Find the keys that the index may miss: a value is no JSON or has over 256 KiB, or its field has
-    /// another type or over 64 elements.
+    /// List the keys that could not be fully indexed: a value is not JSON or exceeds 256 KiB, or
+    /// the field has the wrong type or more than 64 elements.
     #[arg(long, conflicts_with_all = ["value", "prefix", "from", "to"])]
     skipped: bool,
     #[command(flatten)]
@@ -112,7 +115,7 @@ impl ItemsArgs {
             .await
             .map_err(|error| {
                 let advice = format!(
-                    "at least {} items are deleted; repeat the command for the rest",
+                    "at least {} items were deleted; repeat the command to delete the rest",
                     progress.count
                 );
                 Failure {
@@ -140,7 +143,10 @@ impl FindArgs {
             .print(query, &Source::Index(self.index.clone()), out)
             .await?;
         if !self.skipped && out.format() == OutputFormat::Table && self.has_skipped(client).await {
-            note("the index has skipped some values, so keys may be missing; --skipped shows them");
+            note(
+                "the index has skipped some values, so keys may be missing from the result; use \
+                 --skipped to list them",
+            );
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ const CELL_CHARS_MAX: usize = 60;
 /// Show the busiest keys, buckets and users of the whole cluster, and the largest keys, until Ctrl-C.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TopArgs {
-    /// Show them once, and end.
+    /// Print one report and exit.
     #[arg(long)]
     once: bool,
 }
@@ -61,7 +61,7 @@ impl TopArgs {
 /// Show slow and failed requests of the last 15 minutes, with the replica or disk that they waited for.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SlowArgs {
-    /// The most requests to show, up to 1000.
+    /// Maximum number of requests to show, up to 1000.
     #[arg(long, value_name = "N", default_value_t = SLOW_SHOWN)]
     limit: u32,
 }
@@ -85,7 +85,7 @@ fn cell(bytes: impl AsRef<[u8]>) -> String {
 }
 
 fn silent_line(silent: &[String]) -> Option<String> {
-    (!silent.is_empty()).then(|| format!("! no answer from {}", silent.join(", ")))
+    (!silent.is_empty()).then(|| format!("! no response from {}", silent.join(", ")))
 }
 
 fn top_lines(report: &TopReport) -> Vec<String> {
@@ -97,7 +97,7 @@ fn top_lines(report: &TopReport) -> Vec<String> {
     };
     let mut parts = Vec::new();
     if report.buckets.is_empty() {
-        parts.push(vec!["no requests in the last seconds".to_owned()]);
+        parts.push(vec!["no requests in the last few seconds".to_owned()]);
     } else {
         let rows = report.keys.iter().take(KEY_ROWS);
         let rows = rows.map(|entry| {

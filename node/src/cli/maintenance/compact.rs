@@ -69,7 +69,7 @@ impl NodeCompaction {
         if self.has_ended() {
             return self.status.failure.as_deref();
         }
-        (self.heard.elapsed() > SILENCE_MAX).then_some("it does not answer")
+        (self.heard.elapsed() > SILENCE_MAX).then_some("it is not responding")
     }
 
     fn row(&self) -> [String; 4] {
@@ -154,7 +154,7 @@ impl CompactArgs {
                 return Ok(u8::from(nodes.values().any(has_failed)));
             }
             if Instant::now() >= until {
-                let message = "the compaction is not finished; the nodes go on with it";
+                let message = "the compaction is not finished; it continues in the background";
                 let mut failure = Failure::new(ErrorCode::UnknownOutcome, message.to_owned());
                 failure.details = json;
                 return Err(failure);

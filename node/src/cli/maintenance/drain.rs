@@ -29,12 +29,12 @@ impl DrainArgs {
             }
             vec![
                 format!(
-                    "{node} reports that it is not ready, and refuses clients after its grace \
-                    period"
+                    "{node} now reports that it is not ready, and will reject client requests \
+                     after its grace period"
                 ),
                 format!(
-                    "next   quorate cluster check --down {node}        \
-                     back   quorate drain {node} --undo"
+                    "next   quorate cluster check --down {node}        undo   quorate drain \
+                     {node} --undo"
                 ),
             ]
         })

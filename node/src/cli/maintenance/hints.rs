@@ -64,9 +64,9 @@ fn hints_json(reply: &HintsReport) -> Value {
 fn lines(reply: &HintsReport) -> Vec<String> {
     let mut lines = Vec::new();
     if reply.kept.is_empty() && !reply.silent.is_empty() {
-        lines.push("no hints on the nodes that answered".to_owned());
+        lines.push("no hints on the nodes that responded".to_owned());
     } else if reply.kept.is_empty() {
-        lines.push("no hints: no write waits for its delivery".to_owned());
+        lines.push("no hints are waiting for delivery".to_owned());
     } else {
         let columns = [
             Left("HOLDER"),

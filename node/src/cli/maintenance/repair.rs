@@ -78,7 +78,7 @@ fn silent(reply: &RepairReport) -> impl Iterator<Item = String> {
     reply
         .silent
         .iter()
-        .map(|node| format!("{node} does not answer"))
+        .map(|node| format!("{node} is not responding"))
 }
 
 /// Describes the pairs of replicas that have not been compared yet, and the nodes that do not answer.
@@ -127,7 +127,11 @@ impl RepairArgs {
                 return out.answer(SyncView::new(&reply), || lines(&reply));
             }
             if Instant::now() >= until {
-                return Err(late("not all pairs have been compared", &missing, &reply));
+                return Err(late(
+                    "not all pairs of replicas have been compared",
+                    &missing,
+                    &reply,
+                ));
             }
             told.waits_for(&missing);
             tokio::time::sleep(LOOK_EVERY).await;

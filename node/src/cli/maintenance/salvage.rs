@@ -50,12 +50,13 @@ pub(crate) struct SalvageArgs {
     key: Option<OsString>,
     #[command(flatten)]
     encoding: Encoding,
-    /// Write back the values that no replica has, as siblings of existing ones. With --all, values
-    /// that were replaced or deleted since stay in quarantine, and so do documents that differ. A named
-    /// document gets back its absent fields; its other values become conflicts.
+    /// Write back the values that no replica has, as siblings of the existing values. With --all,
+    /// values that have since been replaced or deleted stay in quarantine, as do documents that
+    /// differ from the current version. If you specify a document's key, its missing fields are
+    /// restored, and fields with different values become conflicts.
     #[arg(long, conflicts_with = "discard")]
     restore: bool,
-    /// Delete the records for good.
+    /// Delete the quarantined records permanently.
     #[arg(long)]
     discard: bool,
     /// Apply --restore or --discard to all quarantined records.
@@ -114,7 +115,7 @@ impl QuarantineTotals {
         };
         let why = self.why.iter().map(|(why, count)| format!("{count} {why}"));
         format!(
-            "{node} has {} records in quarantine, {}, the first since {}: {}",
+            "{node} has {} records in quarantine, {}, the oldest since {}: {}",
             self.records,
             size(self.bytes),
             rfc3339(oldest),
@@ -236,7 +237,7 @@ impl SalvageArgs {
                 let mut all = vec![sum.line(&self.node)];
                 all.extend(lines);
                 if more > 0 {
-                    all.push(format!("… {more} more; --limit shows more of them"));
+                    all.push(format!("… {more} more; raise --limit to see them"));
                 }
                 all
             },
@@ -519,8 +520,8 @@ impl SalvageResult {
         )];
         if self.replaced > 0 {
             lines.push(format!(
-                "{} values were replaced or deleted since, or differ, and stay in quarantine; name their \
-                 keys to restore them",
+                "{} values stay in quarantine because they have since been replaced or deleted, \
+                 or differ from the current document; specify their keys to restore them",
                 self.replaced
             ));
         }

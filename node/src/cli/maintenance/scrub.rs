@@ -28,7 +28,7 @@ const WAIT_SCRUB: Duration = Duration::from_hours(24);
 /// Let every node check all its stored records, and repair damaged ones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScrubArgs {
-    /// Return when every node has finished.
+    /// Wait until every node has finished.
     #[arg(long)]
     wait: bool,
 }
@@ -71,7 +71,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
         ]
     });
     let mut lines = table(columns, answered);
-    lines.extend(silent(rows).map(|node| format!("{node} does not answer")));
+    lines.extend(silent(rows).map(|node| format!("{node} is not responding")));
     lines
 }
 
@@ -90,7 +90,7 @@ impl ScrubArgs {
             return out.answer(scrubs_json(&rows, &goals), || {
                 let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
-                lines.extend(silent(&rows).map(|node| format!("{node} does not answer")));
+                lines.extend(silent(&rows).map(|node| format!("{node} is not responding")));
                 lines
             });
         }

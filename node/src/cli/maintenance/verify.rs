@@ -69,7 +69,7 @@ impl VerifyTotals {
                 0 if !self.unlisted.is_empty() => "other records cannot be read".to_owned(),
                 0 if !self.silent.is_empty() => "not all nodes were checked".to_owned(),
                 0 if self.under_replicated.is_some() =>
-                    "nothing differs, but replicas are missing".to_owned(),
+                    "no differences found, but replicas are missing".to_owned(),
                 0 => "no problems".to_owned(),
                 count => format!("{count} problems"),
             }
@@ -83,17 +83,17 @@ impl VerifyTotals {
         }
         for node in &self.silent {
             lines.push(format!(
-                "{node} is down or cut off: not all its records are checked"
+                "{node} is down or unreachable, so some of its records were not checked"
             ));
         }
         for node in &self.unlisted {
             lines.push(format!(
-                "{node} has a damaged block, so some keys cannot be listed"
+                "{node} has a corrupt block, so some keys cannot be listed"
             ));
         }
         if !self.unlisted.is_empty() {
-            let next = "next   start all nodes that are down: the records are then rebuilt from the \
-                        other replicas. Then quorate verify";
+            let next = "next   start all nodes that are down, so that the records can be rebuilt \
+                from the other replicas; then run quorate verify";
             lines.push(next.to_owned());
         }
         if self.differences > 0 {

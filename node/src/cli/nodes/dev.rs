@@ -202,8 +202,8 @@ impl Dev {
             let program = program();
             let at = self.at();
             note(&format!(
-                "the nodes were running before, and keep running; {program} dev stop{at} stops \
-                 them"
+                "the nodes were already running and are left running; stop them with {program} \
+                 dev stop{at}"
             ));
             return prompted;
         }
@@ -428,7 +428,11 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
     let numbers: Result<Vec<u16>, String> = words.map(node::number).collect();
     let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
         ("heal", []) => DevNetwork::whole(dir)?,
-        ("heal", _) => return Err(Failure::usage(":heal ends all cuts, and takes no node")),
+        ("heal", _) => {
+            return Err(Failure::usage(
+                ":heal takes no arguments; it heals all network partitions",
+            ));
+        }
         ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
         (_, [number]) => {
             DevNode::numbered(dir, *number)?.act(action).await?;

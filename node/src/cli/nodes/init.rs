@@ -28,10 +28,11 @@ const PROFILE: &str = "client.toml";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InitArgs {
-    /// The nodes, each as HOST or HOST:PORT, and then any of ,name=N ,zone=Z ,site=S ,weight=W ,http=PORT.
+    /// The initial nodes, each as HOST or HOST:PORT, optionally followed by ,name=N ,zone=Z ,site=S
+    /// ,weight=W ,http=PORT.
     ///
-    /// The port is 7400 if not given, and the HTTP port is 1000 higher. A node is named after the first part
-    /// of its host name, or n1, n2, ... if it has only an address.
+    /// The port defaults to 7400, and the HTTP port to that port plus 1000. By default, a node is
+    /// named after the first part of its host name, or n1, n2, ... if HOST is an IP address.
     #[arg(value_name = "NODE", required = true)]
     founders: Vec<String>,
     /// Directory to write to. It must be new or empty.
@@ -40,13 +41,15 @@ pub(crate) struct InitArgs {
     /// Name of the cluster, for display only.
     #[arg(long, default_value = "quorate")]
     cluster_name: String,
-    /// A further host name or address of every node, such as a load balancer's; may be given several times.
+    /// An additional host name or address for all nodes, such as a load balancer's; may be given
+    /// several times.
     #[arg(long, value_name = "HOST")]
     alias: Vec<String>,
-    /// Where a node keeps its data, on its own machine. A relative path starts at its node.toml.
+    /// The data directory on each node's machine. A relative path is resolved from the directory of
+    /// node.toml.
     #[arg(long, value_name = "DIR", default_value = "data")]
     data_dir: String,
-    /// Partitions of the cluster: a power of two.
+    /// Number of partitions in the ring; must be a power of two.
     #[arg(long, default_value_t = 256)]
     partitions: u32,
 }
@@ -90,12 +93,12 @@ impl Founder {
                 Some(("weight", weight)) => {
                     member.weight = weight
                         .parse()
-                        .map_err(|_| format!("{weight:?} is no weight"))?;
+                        .map_err(|_| format!("{weight:?} is not a valid weight"))?;
                 }
                 Some(("http", port)) => http_port = Some(parse_port(port)?),
                 _ => {
                     return Err(format!(
-                        "{part:?} is none of name=, zone=, site=, weight= and http="
+                        "unknown option {part:?}; expected name=, zone=, site=, weight= or http="
                     ));
                 }
             }
@@ -115,7 +118,8 @@ impl Founder {
             member,
             host: host.to_owned(),
             listen,
-            http_port: http_port.ok_or("there is no port for HTTP: add ,http=PORT")?,
+            http_port: http_port
+                .ok_or("the default HTTP port would exceed 65535: add ,http=PORT")?,
         })
     }
 }
@@ -134,13 +138,13 @@ fn host_and_port(text: &str) -> Result<(&str, u16), String> {
 
 fn parse_port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
-    port.ok_or_else(|| format!("{text:?} is no port"))
+    port.ok_or_else(|| format!("{text:?} is not a valid port"))
 }
 
 fn check_host(host: &str) -> Result<(), String> {
     let is_any = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
     if is_any || ServerName::try_from(host).is_err() {
-        return Err(format!("{host:?} is not the name or address of a host"));
+        return Err(format!("{host:?} is not a valid host name or IP address"));
     }
     Ok(())
 }
@@ -193,7 +197,7 @@ impl InitArgs {
             && self.founders.iter().any(has_site)
         {
             return Err(format!(
-                "{text} names no site, but other nodes do: add ,site=SITE"
+                "{text} has no site, but other nodes have one: add ,site=SITE"
             ));
         }
         for founder in &founders {
@@ -204,7 +208,7 @@ impl InitArgs {
         let out = self.out.display();
         match fs::read_dir(&self.out).map(|mut entries| entries.next()) {
             Ok(Some(_)) => Err(format!(
-                "{out} is not empty, and may hold the keys of a cluster: use another --out"
+                "{out} is not empty and may contain a cluster's private keys: use another --out"
             )),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{out}: {error}")),
             Ok(None) | Err(_) => Ok(founders),
@@ -235,8 +239,9 @@ impl InitArgs {
         format!(
             "name = \"{name}\"\nlisten = \"{listen}\"\nhttp = \"{http}\"\nhttp_allowed_hosts = {names}\n\
              data_dir = {data_dir}\n{}\n\
-             # The rest says how the cluster was founded. It is the same on all founders, and stays as it\n\
-             # is when the cluster changes.\n[cluster]\nname = \"{}\"\npartitions = {}\n{members}",
+             # The settings below describe the initial cluster, and must match on all its initial nodes.\n\
+             # Do not edit them when you add or remove nodes.\n\
+             [cluster]\nname = \"{}\"\npartitions = {}\n{members}",
             texts::TLS,
             self.cluster_name,
             self.partitions,
@@ -305,7 +310,8 @@ impl InitArgs {
             profile.display()
         ))?;
         line(&format!(
-            "{} signs certificates and tokens: keep it safe, and on no node.",
+            "{} contains the keys that sign certificates and tokens: keep it safe, and do not \
+             copy it to any node.",
             ca.display()
         ))
     }

@@ -44,13 +44,13 @@ pub(super) const TOKEN_KEY: &str = "token.key";
 /// The user for whom a certificate or a token is made.
 #[derive(Debug, clap::Args)]
 pub(crate) struct UserArgs {
-    /// The most that the user may do.
+    /// The user's role, which limits the operations that are allowed.
     #[arg(long, value_parser = ["read", "write", "admin"])]
     pub(super) role: String,
-    /// Name of the user; the role if not given.
+    /// Name of the user; defaults to the name of the role.
     #[arg(long)]
     name: Option<String>,
-    /// Permit only what `quorate access grant` gives to this name.
+    /// Allow access only to the buckets granted to this user with `quorate access grant`.
     #[arg(long, requires = "name")]
     pub(super) scoped: bool,
 }
@@ -178,8 +178,8 @@ impl Held {
         let Some(file) = files.find(|file| dir.join(file).exists()) else {
             let dir = dir.display();
             return Err(Failure::usage(format!(
-                "{dir} has neither node.pem nor client.pem: `quorate tls node` and `tls client` make \
-                 them"
+                "{dir} contains neither node.pem nor client.pem: create a certificate with \
+                 `quorate tls node` or `tls client`"
             )));
         };
         let path = dir.join(file);
@@ -248,11 +248,11 @@ fn end(expires: Duration) -> Result<u64, Failure> {
     let most = Duration::from_hours(24 * 365 * 1_000);
     if expires > most {
         return Err(Failure::usage(
-            "a certificate is valid for a thousand years at most",
+            "a certificate can be valid for a thousand years at most; use a shorter --expires",
         ));
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.map_err(|_| Failure::usage("the clock is before 1970"))?;
+    let now = now.map_err(|_| Failure::usage("the system clock is set to before 1970"))?;
     Ok((now + expires).as_secs())
 }
 
@@ -263,7 +263,9 @@ impl CertificateAuthority {
             let text = fs::read_to_string(&path);
             text.map_err(|error| {
                 let path = path.display();
-                Failure::usage(format!("{path}: {error}; `quorate tls ca` makes a CA"))
+                Failure::usage(format!(
+                    "{path}: {error}; to create a CA, run `quorate tls ca`"
+                ))
             })
         };
         let bad = |what: &str| Failure::usage(format!("{}: {what}", dir.display()));
@@ -300,7 +302,10 @@ impl CertificateAuthority {
         let held = Held::load(dir)?;
         if held.identity.cluster != self.cluster {
             let path = dir.join(held.file);
-            let message = format!("{}: the certificate is of another cluster", path.display());
+            let message = format!(
+                "{}: the certificate belongs to another cluster",
+                path.display()
+            );
             return Err(Failure::usage(message));
         }
         Ok(held)
@@ -325,8 +330,8 @@ impl CertificateAuthority {
         let wanted = end(expires.unwrap_or(EXPIRES))?;
         if wanted > self.expires {
             note(&format!(
-                "the certificate ends early, with the CA's at {ends}. For a longer one, \
-                 renew that first: {renew}"
+                "the certificate expires earlier than requested, because the CA's certificate \
+                 expires at {ends}. For a longer validity, renew the CA first: {renew}"
             ));
         }
         let expires = wanted.min(self.expires);
@@ -413,7 +418,8 @@ pub(super) fn renew(
         authority.own.pem = certificate;
         replace_file(&ca.join("ca.pem"), authority.trusted().as_bytes(), 0o644)?;
         note(
-            "nodes and clients keep their copies of the old one until you renew their directories",
+            "nodes and clients keep using the old CA certificate until you run `quorate tls \
+             renew` on their directories",
         );
         let files = vec!["ca.pem"];
         return IssuedFiles { files, expires }.print(ca, format);
@@ -464,7 +470,7 @@ pub(crate) fn token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> Result<
     };
     let key = SigningKey::load(&ca.join(TOKEN_KEY)).map_err(|error| {
         Failure::usage(format!(
-            "{error}; only the directory that `quorate tls ca` wrote makes tokens"
+            "{error}; to create tokens, --ca must be the directory that `quorate tls ca` wrote"
         ))
     })?;
     Ok(key.sign(&claims)?)
@@ -484,7 +490,7 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > quorate_ring::NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(Failure::usage(format!(
-            "a name is 1 to {} letters, digits, '.', '_' or '-', not {name:?}",
+            "a name must consist of 1 to {} letters, digits, '.', '_' or '-', but got {name:?}",
             quorate_ring::NAME_BYTES_MAX
         )));
     }

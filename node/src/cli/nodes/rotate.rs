@@ -33,17 +33,19 @@ use crate::cli::{
 };
 
 const NEXT_KEY: &str = "next.key";
-const SPREAD: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart the \
-                      clients, check that `quorate cluster status` shows all nodes up and none missed";
+const SPREAD: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
+    the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
+    node";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Rotate {
-    /// Step 1: make a new CA, and trust it beside the old one. Each step renews the certificates.
+    /// Step 1: create a new CA, and trust both it and the old one. Each step renews the
+    /// certificates.
     #[command(after_help = examples(&["tls rotate trust --ca pki n1/tls n2/tls n3/tls client"]))]
     Trust {
         #[command(flatten)]
         holders: Holders,
-        /// Also replace the key that signs tokens. The tokens made so far end with step 3.
+        /// Also replace the key that signs tokens. Existing tokens stop working at step 3.
         #[arg(long)]
         tokens: bool,
     },
@@ -82,15 +84,16 @@ impl Rotate {
                 if tokens {
                     add_token_key(&holders.ca, &authority)?;
                     note(
-                        "the old tokens end with step 3: before it, give every application a new one",
+                        "the old tokens stop working at step 3; give every application a new \
+                         token before then",
                     );
                 }
                 ", and then run `quorate tls rotate sign`"
             }
             Self::Sign(_) => {
                 holders.sign(&authority)?;
-                ", and then run `quorate tls rotate retire`. That step locks out every node and client that \
-                 you have left out of this one"
+                ", and then run `quorate tls rotate retire`. That step locks out every node and \
+                 client that does not have a certificate from the new CA"
             }
             Self::Retire(_) => {
                 holders.retire(&authority)?;
@@ -110,9 +113,9 @@ impl Holders {
             (Some(_), true) => return Ok(()),
             (Some(_), false) => {
                 return Err(Failure::usage(
-                    "the new CA already signs, so nothing was changed. For a directory that you have \
-                     left out, run `quorate tls rotate sign`. To begin another replacement, run `quorate \
-                     tls rotate retire` first",
+                    "the new CA already signs certificates, so nothing was changed. To update a \
+                     directory that you missed, run `quorate tls rotate sign`. To start another \
+                     rotation, run `quorate tls rotate retire` first",
                 ));
             }
             // A key without a certificate is left from an interrupted step, and nobody trusts it.
@@ -161,7 +164,7 @@ impl Holders {
     fn check_signed(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         for dir in &self.dirs {
             if authority.held(dir)?.issuer != authority.own.subject {
-                let why = format!("{} has a certificate of the old CA", dir.display());
+                let why = format!("{} has a certificate issued by the old CA", dir.display());
                 if authority.other.is_some() {
                     return Err(too_early(&why, "sign"));
                 }
@@ -178,7 +181,7 @@ impl Holders {
 
     fn retire(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if self.ca.join(NEXT_KEY).exists() {
-            return Err(too_early("the old CA still signs", "sign"));
+            return Err(too_early("the old CA still signs certificates", "sign"));
         }
         self.check_signed(authority)?;
         if let [first, _old, new] = secrets(authority)[..] {

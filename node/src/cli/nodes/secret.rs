@@ -13,7 +13,7 @@ use crate::cli::{failure::Failure, terminal::output::line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SecretArgs {
-    /// Name of the Secret: that of the Helm release.
+    /// Name of the Secret; use the name of the Helm release.
     #[arg(long)]
     name: String,
     /// The directories with the certificates of all nodes.
@@ -37,7 +37,8 @@ impl SecretArgs {
                 let content = fs::read(&path).map_err(|error| bad(error.to_string()))?;
                 let content = STANDARD.encode(content);
                 if *data.entry(key).or_insert_with(|| content.clone()) != content {
-                    let why = "it differs from that of another node; `quorate tls renew` updates directories";
+                    let why = "the file differs from another node's copy; update the directories \
+                        with `quorate tls renew`";
                     return Err(bad(why.to_owned()));
                 }
             }

@@ -12,7 +12,7 @@ use crate::cli::failure::Failure;
 /// Run a node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServeArgs {
-    /// The node's configuration.
+    /// The node's configuration file.
     #[arg(long, env = "QUORATE_CONFIG")]
     config: PathBuf,
     /// The data directory.
@@ -27,13 +27,13 @@ pub(crate) struct ServeArgs {
     /// The node's name.
     #[arg(long, env = "QUORATE_NAME")]
     name: Option<String>,
-    /// The node's site, if the cluster has several. It never changes.
+    /// The node's site (data centre), if the cluster has several. It cannot be changed later.
     #[arg(long, env = "QUORATE_SITE")]
     site: Option<String>,
-    /// The node's zone.
+    /// The node's zone: a failure domain, such as a rack.
     #[arg(long, env = "QUORATE_ZONE")]
     zone: Option<String>,
-    /// The node's weight.
+    /// The node's share of the data, relative to the other nodes.
     #[arg(long, env = "QUORATE_WEIGHT")]
     weight: Option<u32>,
     /// The address that other nodes and clients use, HOST:PORT.
@@ -42,10 +42,10 @@ pub(crate) struct ServeArgs {
     /// Join a running cluster through this member, HOST:PORT; may be given several times.
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "bootstrap")]
     join: Vec<String>,
-    /// Found a cluster, unless the data directory belongs to one already.
+    /// Create a new cluster, unless the data directory already belongs to one.
     #[arg(long)]
     bootstrap: bool,
-    /// Partitions of the new cluster: a power of two, 256 if not given.
+    /// Number of partitions in the new cluster; must be a power of two. Defaults to 256.
     #[arg(long, requires = "bootstrap")]
     partitions: Option<u32>,
     /// Name of the new cluster.

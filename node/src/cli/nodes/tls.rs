@@ -22,7 +22,7 @@ use crate::cli::{
 /// Make certificates.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Tls {
-    /// Create a new cluster: its id, its secret and its certificate authority.
+    /// Create the id, secret and certificate authority (CA) of a new cluster.
     #[command(after_help = examples(&["tls ca --out pki"]))]
     Ca {
         /// Directory to write to.
@@ -36,7 +36,7 @@ pub(crate) enum Tls {
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Make a node's certificate.
+    /// Create a node certificate.
     #[command(after_help = examples(&["tls node --ca pki --host 10.0.0.1 --out n1"]))]
     Node {
         /// Directory of the certificate authority.
@@ -51,12 +51,12 @@ pub(crate) enum Tls {
         /// Name of the node; the last part of --out if not given.
         #[arg(long)]
         name: Option<String>,
-        /// How long the certificate is valid, for example 365d; five years if not given. Never
-        /// longer than the CA's.
+        /// How long the certificate is valid, for example 365d; five years if not given. It never
+        /// outlasts the CA's certificate.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Make a client's certificate.
+    /// Create a client certificate.
     #[command(after_help = examples(&["tls client --ca pki --role write --out app"]))]
     Client {
         /// Directory of the certificate authority.
@@ -67,8 +67,8 @@ pub(crate) enum Tls {
         /// Directory to write to.
         #[arg(long)]
         out: PathBuf,
-        /// How long the certificate is valid, for example 365d; five years if not given. Never
-        /// longer than the CA's.
+        /// How long the certificate is valid, for example 365d; five years if not given. It never
+        /// outlasts the CA's certificate.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
@@ -83,20 +83,21 @@ pub(crate) enum Tls {
         /// Directories that `tls node` or `tls client` wrote; without any, the CA's own
         /// certificate is renewed.
         dirs: Vec<PathBuf>,
-        /// How long the renewed certificates are valid; as long as new certificates if not given.
+        /// How long the renewed certificates are valid; the default is the same as for new
+        /// certificates.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Replace the CA in three steps, while the cluster serves.
+    /// Replace the CA in three steps, without downtime.
     ///
-    /// After each step, copy the directories to their nodes and clients. Send SIGHUP to every node, and
-    /// restart every client. Only then take the next step.
+    /// After each step, copy the directories to their nodes and clients, send SIGHUP to every node,
+    /// and restart every client. Only then run the next step.
     #[command(subcommand)]
     Rotate(Rotate),
     /// Print one Kubernetes Secret with the certificates and keys of nodes, for the Helm chart.
     #[command(after_help = examples(&["tls secret --name orders cluster/orders-0/tls"]))]
     Secret(SecretArgs),
-    /// Make a bearer token for HTTP and Redis. Every node of the cluster accepts it.
+    /// Create a bearer token for HTTP and Redis. Every node of the cluster accepts it.
     #[command(after_help = examples(&["tls token --ca pki --role read --expires 30d"]))]
     Token {
         /// Directory of the certificate authority.
@@ -149,7 +150,7 @@ impl Tls {
                 let until = until.map(|until| until.duration_since(UNIX_EPOCH));
                 let until = until
                     .transpose()
-                    .map_err(|_| Failure::usage("the clock is before 1970"))?;
+                    .map_err(|_| Failure::usage("the system clock is set to before 1970"))?;
                 let token = token(&ca, &user, until.map(|until| until.as_secs()))?;
                 return match format {
                     OutputFormat::Json => {
@@ -177,5 +178,5 @@ impl Tls {
 fn last_part(out: &Path) -> Result<String, Failure> {
     let name = out.file_name().and_then(|name| name.to_str());
     let name = name.map(ToOwned::to_owned);
-    name.ok_or_else(|| Failure::usage("--name is needed: --out does not end in a name"))
+    name.ok_or_else(|| Failure::usage("cannot derive a name from --out; specify one with --name"))
 }

@@ -79,7 +79,10 @@ impl ValueInput {
 pub(crate) fn not_an_option() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|text: OsString| {
         if matches!(text.as_bytes(), [b'-', b'-', b'a'..=b'z', ..]) {
-            return Err("the value seems to be missing. If this is the value, write it with --hex");
+            return Err(
+                "the value seems to be missing, because this looks like an option. If it is the \
+                 value, encode it and use --hex",
+            );
         }
         Ok(text)
     })

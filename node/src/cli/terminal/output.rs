@@ -17,7 +17,7 @@ use crate::cli::failure::Failure;
 /// How answers are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// A table for people.
+    /// A human-readable table.
     #[default]
     Table,
     /// One JSON object, or one per line for streams.

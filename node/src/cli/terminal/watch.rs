@@ -34,8 +34,8 @@ pub(crate) async fn watch(
     mut look: impl AsyncFnMut() -> Result<Rendered, Failure>,
 ) -> Result<(), Failure> {
     if out.is_kept() {
-        let message = "--watch never ends, so it cannot be used by a program that waits for the \
-            answer";
+        let message = "--watch runs until interrupted, so it cannot be used in a non-interactive \
+            shell";
         return Err(Failure::usage(message));
     }
     let mut screen = Screen::default();

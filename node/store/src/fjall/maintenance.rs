@@ -151,7 +151,7 @@ impl Maintenance {
             // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
             // same damage. If there is other damage, the next read reports it again.
             Ok(true) => return self.queue.state().suspect = None,
-            Ok(false) => "no file is damaged; the log has the engine's error".into(),
+            Ok(false) => "no file is corrupt; the log has the engine's error".into(),
             Err(error) => error,
         };
         self.search_at = Instant::now() + SEARCH_PAUSE;
@@ -244,7 +244,7 @@ impl Maintenance {
                 .calm_until
                 .min(Instant::now() + LOOK_PAUSE.max(began.elapsed() * 4));
             let mib = self.writer.lock().reader.disk_bytes() / MIB;
-            tracing::info!(mib, "the store is compacted");
+            tracing::info!(mib, "compacted the store");
         }
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Maintenance {
         }
         if !state.is_urgent() {
             drop(state);
-            tracing::warn!(%error, "the store cannot give space back");
+            tracing::warn!(%error, "the store cannot reclaim disk space");
         }
     }
 

@@ -340,7 +340,7 @@ impl FjallReader {
         let _batch = self.reads().current.clone();
         let keyspace = self.keyspace.read().unwrap_or_else(PoisonError::into_inner);
         keyspace.as_ref().map(read).ok_or_else(|| Unreadable {
-            reason: "the store did not open again".to_owned(),
+            reason: "the store could not be reopened".to_owned(),
         })
     }
 

@@ -95,8 +95,8 @@ pub(super) fn repair(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<
         file = %original.display(),
         lost_ranges = lost.len(),
         ?kept,
-        "a file of the store was damaged, and is replaced by what could be read of it; the node \
-         rebuilds the rest from the other replicas. The disk may be failing"
+        "a store file was corrupt and has been replaced by its readable parts; the node will \
+         rebuild the rest from the other replicas. The disk may be failing"
     );
     Ok(true)
 }
@@ -144,7 +144,7 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
             .zip(file.iter())
             .all(|(_, entry)| entry.is_err_and(|error| is_bad_sector(&error)))
     {
-        return Err("the disk reads no block of a file; it must be replaced".into());
+        return Err("no block of a store file can be read; the disk must be replaced".into());
     }
     let mut lost = Vec::new();
     let mut previous = keys.min().clone();

@@ -223,7 +223,7 @@ impl Space<'_> {
             }
             thread::sleep(Duration::from_millis(1));
         }
-        Err("a read of the disk does not end".into())
+        Err("a disk read is hanging".into())
     }
 
     fn keyspace(&self) -> SpaceResult<Keyspace> {

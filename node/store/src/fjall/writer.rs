@@ -184,7 +184,7 @@ impl Writer {
         }
         self.mark
             .sync()
-            .map_err(|error| self.die("sync of the mark", &error))
+            .map_err(|error| self.die("sync of the commit marker", &error))
     }
 
     /// Refuses writes that the disk has no room for.
@@ -201,7 +201,7 @@ impl Writer {
         }
         let left = fs4::available_space(self.directory.path()).map_err(|error| {
             Halt::Error(CommitError::Failed(format!(
-                "cannot ask for disk space: {error}"
+                "cannot determine free disk space: {error}"
             )))
         })?;
         let size_of = |table: Table, key: &Bytes| {
@@ -285,7 +285,7 @@ impl Writer {
         let audit = database::audit_journals(&engine)?;
         let is_short = audit.last.is_some_and(|last| last != self.journaled);
         if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {
-            return Err(io::Error::other("a journal is damaged"));
+            return Err(io::Error::other("a journal is corrupt"));
         }
         let mut readable = self.reader.exclude_reads();
         *readable = None;

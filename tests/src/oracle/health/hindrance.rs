@@ -199,7 +199,7 @@ impl World {
         }
         // Such a delete is judged by the counter, not refused for want of nodes.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
-        if is_counter && is_delete && error.message.contains("was folded since") {
+        if is_counter && is_delete && error.message.contains("was compacted since") {
             return excuse(
                 PROMISE,
                 "a fold has outdated the context of a repeated delete",

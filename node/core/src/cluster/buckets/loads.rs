@@ -98,7 +98,8 @@ impl CatalogueEntry {
         let name = &self.info.name;
         if loads.open.is_some() {
             return Err(conflict(&format!(
-                "bucket {name:?} is being loaded, which `quorate bucket cancel-load {name}` ends"
+                "bucket {name:?} is being loaded (to cancel the bulk load, run `quorate bucket \
+                 cancel-load {name}`)"
             )));
         }
         let target = take_kept(loads, name, to)?;
@@ -135,11 +136,11 @@ fn take_kept(
     let is_wanted = |kept: &KeptContents| wanted.map_or(kept.previous, |it| it == kept.contents);
     let position = loads.kept.iter().position(is_wanted).ok_or_else(|| {
         let which = wanted.map_or(
-            "from before a swap, or was rolled back already",
-            |_| "of that name",
+            "from before a swap, or was already rolled back",
+            |_| "with that name",
         );
         conflict(&format!(
-            "bucket {name:?} keeps no contents {which} (see `quorate bucket show {name}`)"
+            "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
         ))
     })?;
     Ok(loads.kept.remove(position))
@@ -147,7 +148,7 @@ fn take_kept(
 
 fn take_load(loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
     let own = loads.open.take_if(|load| load.ticket == ticket);
-    own.ok_or_else(|| conflict("the load was cancelled, or another one has taken its place"))
+    own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another load"))
 }
 
 impl Catalogue {
@@ -165,11 +166,12 @@ impl Catalogue {
         }
         let name = contents_name(&truncate_name(bucket), number);
         Some(Err(if self.was_ever_created(number) {
-            let message =
-                format!("the contents {name:?} are deleted: freed, cancelled or replaced");
+            let message = format!(
+                "bucket version {name:?} no longer exists: it was freed, cancelled or replaced"
+            );
             ErrorBody::new(ErrorCode::UnknownBucket, message)
         } else {
-            let message = format!("this node has not heard of the contents {name:?}; try again");
+            let message = format!("this node does not know bucket version {name:?} yet; try again");
             ErrorBody::new(ErrorCode::Unavailable, message)
         }))
     }
@@ -197,13 +199,13 @@ impl Catalogue {
                 return Ok(true);
             }
             let message =
-                format!("the contents {name:?} are not being loaded; nothing was applied");
+                format!("bucket version {name:?} is not being loaded; nothing was applied");
             return Err(ErrorBody::new(ErrorCode::UnknownBucket, message));
         }
         if bucket.info.open_load().is_some() {
             let message = format!(
-                "bucket {name:?} takes no writes during a bulk load; nothing was applied. Try again \
-                 later, or end the load with `quorate bucket cancel-load {name}`"
+                "bucket {name:?} does not accept writes during a bulk load; nothing was applied. \
+                 Try again later, or end the load with `quorate bucket cancel-load {name}`"
             );
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -266,7 +268,8 @@ impl Catalogue {
         }
         if source.len() > SOURCE_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
             return Err(invalid(format!(
-                "a source has at most {SOURCE_BYTES_MAX} bytes, and lease_ms is 1 to {LEASE_MS_MAX}"
+                "source must be at most {SOURCE_BYTES_MAX} bytes, and lease_ms must be 1 to \
+                 {LEASE_MS_MAX}"
             )));
         }
         if info
@@ -277,8 +280,8 @@ impl Catalogue {
             >= KEPT_MAX
         {
             return Err(conflict(&format!(
-                "bucket {name:?} keeps {KEPT_MAX} contents that may have late writes, and has no room for \
-                 more until `quorate bucket free {name}` deletes them"
+                "bucket {name:?} already retains the maximum of {KEPT_MAX} old versions that may \
+                 contain late writes; delete them with `quorate bucket free {name}`"
             )));
         }
         let earlier = info.open_load();
@@ -339,7 +342,7 @@ impl Catalogue {
         epoch: RingEpoch,
     ) -> Result<BucketInfo, ErrorBody> {
         if !self.has_stopped_writes_in(name, epoch) {
-            return Err(conflict("the bucket's contents have changed since"));
+            return Err(conflict("the bucket was changed concurrently"));
         }
         let mut info = BucketInfo::clone(&self.entry(name)?.info);
         let loads = info.loads.get_or_insert_default();

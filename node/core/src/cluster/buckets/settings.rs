@@ -32,12 +32,12 @@ fn check_name_of(what: &str, name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(invalid(format!(
-            "{what}'s name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+            "{what}'s name must be 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
         )));
     }
     if matches!(name, "." | ".." | "_batch") {
         return Err(invalid(format!(
-            "{what} cannot have the name {name:?}, which means something else in a URL"
+            "{what} cannot have the name {name:?}, which has a special meaning in a URL"
         )));
     }
     Ok(())
@@ -52,15 +52,15 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
         && escapes.all(|rest| rest.starts_with(['0', '1']));
     if !is_pointer || pointer.len() > POINTER_BYTES_MAX {
         return Err(invalid(format!(
-            "{:?} is no JSON pointer of at most {POINTER_BYTES_MAX} bytes, such as /address/city. In a \
-             field's name, write ~0 for ~ and ~1 for /",
+            "{:?} is not a JSON pointer of at most {POINTER_BYTES_MAX} bytes, such as \
+             /address/city. In a field's name, write ~0 for ~ and ~1 for /",
             truncate_name(pointer)
         )));
     }
     mode::of(bucket).takes_indexes.map_err(invalid)?;
     if bucket.indexes.len() >= INDEXES_MAX {
         return Err(invalid(format!(
-            "a bucket has at most {INDEXES_MAX} indexes"
+            "a bucket can have at most {INDEXES_MAX} indexes"
         )));
     }
     Ok(())
@@ -70,14 +70,17 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
 /// configure.
 pub(super) fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
     if options.version_floor > Some(FLOOR_MAX) {
-        return Err(invalid(format!("version_floor is at most {FLOOR_MAX}")));
+        return Err(invalid(format!(
+            "version_floor must be at most {FLOOR_MAX}"
+        )));
     }
     let quorums = [options.r, options.w, options.pr, options.pw];
     let siblings = options.siblings_warn.or(options.siblings_max);
     let set = quorums.iter().any(Option::is_some) || options.sloppy.is_some() || siblings.is_some();
     if set && !mode::of(info).has_tunable_quorums() {
         return Err(invalid(
-            "a strong bucket has no quorum or sibling options: a majority of the replicas decides",
+            "a strong bucket has no quorum or sibling options: it always uses a majority of the \
+             replicas",
         ));
     }
     Ok(())
@@ -100,7 +103,7 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
     let n = info.n;
     if n == 0 || (replicas_limit < n && info.placed.is_none()) {
         return Err(invalid(format!(
-            "n is 1 to {replicas_limit} in this cluster, not {n}"
+            "n must be 1 to {replicas_limit} in this cluster, not {n}"
         )));
     }
     check_quorum("r", info.r, 1, n)?;
@@ -109,13 +112,13 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
     check_quorum("pw", info.pw, 0, n)?;
     if info.value_bytes_max == 0 || info.value_bytes_max > VALUE_BYTES_MAX {
         return Err(invalid(format!(
-            "value_bytes_max is 1 to {VALUE_BYTES_MAX}, not {}",
+            "value_bytes_max must be 1 to {VALUE_BYTES_MAX}, not {}",
             info.value_bytes_max
         )));
     }
     if info.siblings_max == 0 || info.siblings_max > SIBLINGS_MAX {
         return Err(invalid(format!(
-            "siblings_max is 1 to {SIBLINGS_MAX}, not {}",
+            "siblings_max must be 1 to {SIBLINGS_MAX}, not {}",
             info.siblings_max
         )));
     }
@@ -129,7 +132,9 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
 /// `invalid_argument`, with the valid range.
 pub fn check_quorum(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBody> {
     if value < min || n < value {
-        return Err(invalid(format!("{name} is {min} to {n} here, not {value}")));
+        return Err(invalid(format!(
+            "{name} must be {min} to {n} for this bucket, not {value}"
+        )));
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ use crate::{
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a node has blocked a GC round, for example by being down.
 const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
-const UNCLEAN: &str = "has left the ring, and not said that it has delivered everything";
+const UNCLEAN: &str = "has left the ring, but has not confirmed handing off all its data";
 /// The shortest pause before a request is sent again.
 const RESEND_MIN: Duration = Duration::from_millis(250);
 
@@ -119,7 +119,7 @@ impl TombstoneGc {
             return round.calls.resend_if_due(cx);
         }
         let silent = round.calls.pending().next().unwrap_or(cx.cluster.me);
-        self.abandon_round(cx, silent, "does not answer");
+        self.abandon_round(cx, silent, "is not responding");
     }
 
     /// Abandons the current GC round, because answers under the previous ring no longer count.

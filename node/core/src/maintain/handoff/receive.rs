@@ -132,7 +132,7 @@ impl ReceiveOp {
             match format::decode(&sent.key, &record) {
                 Err(_) => {
                     cx.out.event(Event::DamagedMessage { from: self.holder });
-                    *verdict = failed("the record arrived damaged");
+                    *verdict = failed("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {
                     *verdict = failed("this node does not own the key");

@@ -125,10 +125,10 @@ fn store_hint(
     let verdict = match format::decode(&hint.key, record) {
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
-            Verdict::Failed("the record arrived damaged".to_owned())
+            Verdict::Failed("the record was corrupt on arrival".to_owned())
         }
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
-            Verdict::Failed("a node keeps no hints for itself".to_owned())
+            Verdict::Failed("a node cannot store hints for itself".to_owned())
         }
         Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
             let limit = Limit::DiskFull;

@@ -238,7 +238,7 @@ impl Directory {
         if own {
             self.on_directory_refused(
                 cx,
-                "another member knows of a later life of this data directory",
+                "another member has seen a newer state of this data directory",
             );
         }
     }
@@ -307,7 +307,7 @@ impl Directory {
             DirectoryVerdict::Refused => {
                 return self.on_directory_refused(
                     cx,
-                    "another member knows of a later life of this data directory",
+                    "another member has seen a newer state of this data directory",
                 );
             }
             DirectoryVerdict::Another => self.on_directory_mismatch(cx),

@@ -193,8 +193,8 @@ impl RingChange {
         let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
         if 2 * up <= all {
             let message = format!(
-                "{up} of {all} members are up, a majority is needed to change {what}; nothing was \
-                 changed"
+                "{up} of {all} members are up, but a majority is needed to change {what}; \
+                 nothing was changed"
             );
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }

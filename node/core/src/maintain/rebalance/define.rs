@@ -260,31 +260,31 @@ impl DefineOp {
         match &self.state {
             ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
-                    "the ring is changing ({}), and this change of a bucket waits for the end of that; \
-                     {what} was not changed. See quorate ring transfers",
+                    "the ring is changing ({}), and this bucket change is not possible until \
+                     that finishes; {what} was not changed. See quorate ring transfers",
                     cx.cluster.config.phase.as_str(),
                 );
                 ErrorBody::new(busy, message)
             }
             ChangeState::Waiting => {
                 let message = format!(
-                    "other changes were agreed on all the time; {what} was not changed. \
-                     Try again"
+                    "concurrent configuration changes kept taking precedence; {what} was not \
+                     changed. Try again"
                 );
                 ErrorBody::new(busy, message)
             }
             ChangeState::Proposed { .. } => {
                 let message = format!(
-                    "no majority of the ring's members answered in time; the change of \
-                     {what} may still be agreed on. See quorate {command}"
+                    "timed out waiting for a majority of the ring's members; the change to \
+                     {what} may still be committed. See quorate {command}"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Spreading { .. } => {
                 let silent = cx.cluster.names(self.unconfirmed_nodes(cx));
                 let message = format!(
-                    "the change of {what} is agreed on and not confirmed by {}; they \
-                     learn of it when they answer again",
+                    "the change to {what} is committed, but not confirmed by {}; those nodes \
+                     will apply it when they are reachable again",
                     silent.join(", "),
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)

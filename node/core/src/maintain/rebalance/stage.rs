@@ -58,7 +58,8 @@ impl StageOp {
 
     fn timed_out(&self, cx: &mut Cx<'_>) -> Flow {
         let message = format!(
-            "what is staged is not confirmed by {}; it may spread later. Try the same command again",
+            "the staged changes were not confirmed by {}, but may still propagate. Run the same \
+             command again",
             cx.cluster.names(self.stored.pending()).join(", "),
         );
         cx.fail(

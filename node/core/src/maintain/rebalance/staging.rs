@@ -61,7 +61,7 @@ fn conflict(message: impl Into<String>) -> ErrorBody {
 fn change_in_progress(cx: &Cx<'_>) -> ErrorBody {
     let state = cx.cluster.config.phase.as_str();
     conflict(format!(
-        "a change is under way ({state}); see quorate ring transfers"
+        "a ring change is in progress ({state}); see quorate ring transfers"
     ))
 }
 
@@ -218,7 +218,7 @@ impl RingChange {
         for change in changes {
             without_dead.stage(cx.cluster.me, change.clone());
             if !next.stage(cx.cluster.me, change) {
-                return Err(invalid("too much is staged"));
+                return Err(invalid("too many changes are staged"));
             }
         }
         // A whole site can go only when every placement has left it, and those are staged one by one.
@@ -287,7 +287,7 @@ impl RingChange {
         let plan = self.plan_ring(cx)?;
         if plan.digest != request.digest {
             let message = format!(
-                "plan {} is no longer the plan on ring {}, which is {}. Run ring plan again",
+                "plan {} is out of date: the current plan for ring {} is {}. Run ring plan again",
                 request.digest, cx.cluster.config.epoch, plan.digest
             );
             return Err(conflict(message));
@@ -345,8 +345,8 @@ impl RingChange {
             return Ok(());
         }
         Err(conflict(format!(
-            "the change that is under way also waits for {}. Start it, or stage remove NODE --dead \
-             for it too",
+            "the ring change in progress is also waiting for {}. Start that node, or stage \
+             remove NODE --dead for it too",
             cx.cluster.names(behind).join(", ")
         )))
     }
@@ -366,8 +366,8 @@ impl RingChange {
             Some(member) => Err(ErrorBody {
                 limit: Some(Limit::NotEmpty),
                 ..conflict(format!(
-                    "{} has not reported that it is empty: it is down, or still delivers what it held \
-                     when it left the ring (quorate ring transfers). Commit again later",
+                    "{} has left the ring, but has not confirmed handing off all its data: it is \
+                     down or still transferring (see quorate ring transfers). Commit again later",
                     member.name
                 ))
             }),
@@ -381,15 +381,17 @@ impl RingChange {
     ) -> Result<(), ErrorBody> {
         if 2 * up > all {
             if self.proposing.is_some() {
-                return Err(conflict("another change is being agreed on; try again"));
+                return Err(conflict(
+                    "another configuration change is being committed; try again",
+                ));
             }
             return Ok(());
         }
         let message = format!(
-            "{up} of {all} members of the ring are up, a majority is needed to change it; nothing \
-             was changed. Start the others, or repair the network. If they are gone for good, make \
-             sure that they are stopped: then stage remove NODE --dead for each, and quorate ring \
-             commit --force {} DIGEST",
+            "{up} of {all} members of the ring are up, but a majority is needed to change it; \
+             nothing was changed. Start the others, or repair the network. If they are \
+             permanently lost, make sure that they are stopped, then stage remove NODE --dead \
+             for each, and run quorate ring commit --force {} DIGEST",
             cx.cluster.name
         );
         Err(ErrorBody::new(ErrorCode::Unavailable, message))
@@ -428,10 +430,11 @@ impl RingChange {
         let Some(back) = config.aborted(|node| self.directory_uuid_of(cx, directory, node)) else {
             let message = match config.phase {
                 Phase::Switched => {
-                    "reads ask the new ring already: the change cannot be aborted. If it waits for a \
-                     node that is lost for good: quorate ring stage remove NODE --dead"
+                    "the change cannot be aborted, because reads already use the new ring. If \
+                     the change is waiting for a permanently lost node, run quorate ring stage \
+                     remove NODE --dead"
                 }
-                Phase::Stable | Phase::Moving => "no change is under way",
+                Phase::Stable | Phase::Moving => "no ring change is in progress",
             };
             return Err(conflict(message));
         };
@@ -494,12 +497,15 @@ impl RingChange {
         let mut warnings = plan.warnings.clone();
         if config.phase == Phase::Moving {
             let note = &config.note;
-            warnings.push(format!("this aborts the change that is under way: {note}"));
+            warnings.push(format!("this aborts the ring change in progress: {note}"));
         }
         let rebuilt = plan.held.keys().copied();
         let rebuilt = rebuilt.filter(|node| config.suspends(*node) && !plan.dead.contains(node));
         warnings.extend(cx.cluster.names(rebuilt).iter().map(|name| {
-            format!("{name} is being rebuilt: that pauses until the change ends, so better wait")
+            format!(
+                "{name} is being rebuilt, and this change would pause the rebuild: consider \
+                 waiting for the rebuild to finish"
+            )
         }));
         warnings.extend(plan_warnings.warnings());
         warnings
@@ -580,7 +586,7 @@ fn check_may_force(
     VotersUp { up, all }: VotersUp,
 ) -> Result<(), ErrorBody> {
     if cluster != cx.cluster.name {
-        let message = "to force a change, type the name of the cluster";
+        let message = "to force a change, pass the name of the cluster to --force";
         return Err(invalid(message));
     }
     if 2 * up > all {
@@ -620,7 +626,7 @@ fn resolve_staged_change(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Chang
             weight,
         } => {
             if nodes.is_empty() {
-                return Err(invalid("a join names at least one node"));
+                return Err(invalid("specify at least one node to join"));
             }
             let join = |node: &String| record(node, zone.as_deref(), weight).map(Change::Join);
             return nodes.iter().map(join).collect();

@@ -287,7 +287,7 @@ impl RingChange {
             Response::RingChange(Box::new(self.ring_status(cx)))
         } else {
             let message = format!(
-                "another change was agreed on first: ring {epoch} is {} ({}). Run ring plan again",
+                "another change was committed first: ring {epoch} is {} ({}). Run ring plan again",
                 config.phase.as_str(),
                 config.note,
             );
@@ -310,8 +310,8 @@ impl RingChange {
                 let origin = proposing.origin.take();
                 self.proposing = None;
                 if let Some(origin) = origin {
-                    let message = "no majority of the ring's members answered in time; the \
-                                   change may still be agreed on. See quorate ring show";
+                    let message = "timed out waiting for a majority of the ring's members; the \
+                         change may still be committed. See quorate ring show";
                     let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
                     cx.reply(origin, Response::Error(error));
                 }

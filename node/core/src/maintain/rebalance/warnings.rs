@@ -96,7 +96,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         }
         let kinds = [
             ("all keys of", gone),
-            ("the majority of the strong keys of", stopped),
+            ("the quorum for the strong keys of", stopped),
             ("(once other nodes restart) the strong keys of", fragile),
             ("its newest writes to", newest),
         ];
@@ -105,14 +105,14 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
             .map(|(what, names)| format!("{what} {}", names.join(", ")))
             .collect();
         if has_the_majority {
-            lost.push("the majority that changes the ring and the buckets".to_owned());
+            lost.push("the quorum for ring and bucket changes".to_owned());
         }
         let lost = if lost.is_empty() {
             "nothing".to_owned()
         } else {
             lost.join("; ")
         };
-        format!("losing {site} takes {lost}")
+        format!("losing {site} takes away {lost}")
     };
     ring.sites()
         .filter(|_| ring.has_several_sites())
@@ -168,8 +168,8 @@ impl PlanWarnings<'_> {
         };
         let lost = |site| {
             format!(
-                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, \
-                 unless they have reached another site"
+                "site {site} is removed as dead: writes that it acknowledged with sites = 1 are \
+                 lost, unless they were replicated to another site"
             )
         };
         self.old.sites().filter(is_dead).map(lost).collect()
@@ -191,7 +191,9 @@ impl PlanWarnings<'_> {
                 let name = (self.name)(node);
                 let has = free(&node) >> 20;
                 let gets = bytes >> 20;
-                format!("{name} gets about {gets} MiB and has {has} MiB free: give it less weight")
+                format!(
+                    "{name} will receive about {gets} MiB and has {has} MiB free: lower its weight"
+                )
             })
             .collect()
     }
@@ -217,8 +219,8 @@ impl PlanWarnings<'_> {
         let named: Vec<String> = named.collect();
         (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
             format!(
-                "these buckets keep their number of replicas, however many nodes there are: {}. For \
-                 more: quorate bucket set BUCKET --n N",
+                "adding nodes does not raise the replication factor of these buckets: {}. To \
+                 raise it: quorate bucket set BUCKET --n N",
                 named.join(", ")
             )
         })
@@ -250,7 +252,7 @@ impl PlanWarnings<'_> {
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{what} of bucket {name} fail in {short} partitions while data moves: they \
-                     need w={w} of the old and of the new owners"
+                     need w={w} from both the old and the new owners"
                 ));
             }
         }
@@ -361,7 +363,7 @@ mod tests {
     fn a_disk_that_is_too_small_is_named() {
         let found = warnings(&[], 130 << 20, 2);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("n4 gets about 120 MiB and has 130 MiB free"));
+        assert!(found[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
     }
 
     #[test]

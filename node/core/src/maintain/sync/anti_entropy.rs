@@ -269,7 +269,7 @@ impl AntiEntropy {
         let mut outcome = if session.depth == trees.forest.depth() {
             act(&mut session, cx, &mut trees)
         } else {
-            SessionStatus::Failed("the trees are built again with another depth")
+            SessionStatus::Failed("the Merkle trees are being rebuilt with a different depth")
         };
         if outcome == SessionStatus::Going {
             outcome = session.advance(cx, &mut trees);

@@ -23,7 +23,7 @@ pub const FIELDS_MAX: usize = 1_024;
 /// The longest name, in bytes of UTF-8 without escapes.
 pub const NAME_BYTES_MAX: usize = 1_024;
 
-const REPEATED_NAME: &str = "a name is repeated";
+const REPEATED_NAME: &str = "a field name is repeated";
 
 /// Says why and where a text is refused as a document or a patch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -159,13 +159,13 @@ fn unescape_name<E: Error>(quoted: &RawValue) -> Result<Cow<'_, str>, E> {
     let quoted = quoted.get();
     let name = if quoted.contains('\\') {
         let name = serde_json::from_str::<String>(quoted);
-        Cow::Owned(name.map_err(|_| E::custom("a name has half a surrogate pair"))?)
+        Cow::Owned(name.map_err(|_| E::custom("a field name contains an unpaired surrogate"))?)
     } else {
         Cow::Borrowed(quoted.trim_matches('"'))
     };
     if name.len() > NAME_BYTES_MAX {
         return Err(E::custom(format!(
-            "a name has more than {NAME_BYTES_MAX} bytes"
+            "a field name has more than {NAME_BYTES_MAX} bytes"
         )));
     }
     Ok(name)

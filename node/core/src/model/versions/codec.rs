@@ -69,7 +69,7 @@ impl<'de> Deserialize<'de> for Clock {
         let mut reader = Reader::new(Deserialize::deserialize(deserializer)?);
         let clock = reader.clock();
         let clock = clock.and_then(|clock| reader.expect_end().map(|()| clock));
-        clock.map_err(|Malformed| D::Error::custom("a malformed clock"))
+        clock.map_err(|Malformed| D::Error::custom("a malformed version vector"))
     }
 }
 

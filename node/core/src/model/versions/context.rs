@@ -60,10 +60,10 @@ pub enum BadContext {
     #[error("the context belongs to another key")]
     OtherKey,
     /// This release does not know the context's format version.
-    #[error("the context has format {0}; this release knows {FORMAT}")]
+    #[error("the context has format {0}; this release supports {FORMAT}")]
     UnknownFormat(u8),
     /// This cluster did not issue the context for this bucket and key, or it was changed since.
-    #[error("the context is damaged, forged, or of another cluster or bucket")]
+    #[error("the context is corrupt, forged, or from another cluster or bucket")]
     NotOurs,
 }
 

@@ -83,7 +83,7 @@ pub(super) type Superseded = SmallVec<[RecentOp; 2]>;
 /// Merge error: one dot names two different versions, because a node minted it twice or a version was
 /// silently corrupted. The merge fails, because keeping either version could lose a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("two different versions bear the dot {dot}")]
+#[error("two different versions have the same dot {dot}")]
 pub struct EqualDotsDiffer {
     /// The dot that names two versions.
     pub dot: Dot,

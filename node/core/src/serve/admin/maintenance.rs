@@ -80,7 +80,7 @@ pub(crate) fn begin(
             let node = find_node_by_name(cx, &node)?;
             if ids.len() > QUARANTINE_ITEMS_MAX {
                 return Err(invalid(format!(
-                    "at most {QUARANTINE_ITEMS_MAX} records are dropped at one time"
+                    "at most {QUARANTINE_ITEMS_MAX} records can be discarded per request"
                 )));
             }
             let call = Discard { keys: ids };
@@ -136,7 +136,7 @@ fn ask_one<C: Call + Clone>(
 ) {
     survey(cx, origin, [node], call, deadline, move |cx, answers| {
         let Some(reply) = answers.answer(node).and_then(|answer| report(cx, answer)) else {
-            let message = format!("{} does not answer; ask again", cx.cluster.name(node));
+            let message = format!("{} is not responding; try again", cx.cluster.name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
         Response::Maintenance(reply)

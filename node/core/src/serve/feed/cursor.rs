@@ -77,7 +77,7 @@ pub(crate) fn directory_hash(uuid: NodeUuid) -> u64 {
 /// Returns the error that tells a consumer to begin again.
 pub(super) fn resync_error(why: &str) -> ErrorBody {
     let message =
-        format!("changes may be missing, because {why}. Discard the cursor, and begin again");
+        format!("changes may be missing, because {why}. Discard the cursor and restart the feed");
     ErrorBody::new(ErrorCode::Resync, message)
 }
 
@@ -90,7 +90,11 @@ impl FeedCursor {
     ) -> Result<Self, ErrorBody> {
         let part = request.part.map(FeedPart::tokens);
         let part = part
-            .map(|tokens| tokens.ok_or_else(|| invalid("parts count from 1 to their number")))
+            .map(|tokens| {
+                tokens.ok_or_else(|| {
+                    invalid("the part number must be between 1 and the number of parts")
+                })
+            })
             .transpose()?;
         if request.cursor.is_empty() {
             let (first, last) = part.unwrap_or((0, u64::MAX));
@@ -110,7 +114,8 @@ impl FeedCursor {
         if let Some((first, last)) = part {
             if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
                 return Err(invalid(
-                    "the cursor is of another part; a part can only be divided further",
+                    "the cursor belongs to another part of the feed; parts can be split but not \
+                     merged",
                 ));
             }
             cursor.interest.first = first;
@@ -191,21 +196,22 @@ impl FeedCursor {
         let config = &cluster.config;
         // These two come first: the epoch of such a cursor may never arrive here.
         if self.incarnation != cluster.catalogue.incarnation() {
-            return Err(resync_error("the cursor is of another cluster"));
+            return Err(resync_error("the cursor belongs to another cluster"));
         }
         let forced_in = cluster.catalogue.last_forced_epoch();
         if self.forced_in < forced_in && forced_in <= self.epoch {
             return Err(resync_error(
-                "a forced change has given up the nodes that made the cursor",
+                "a forced ring change removed the nodes that issued the cursor",
             ));
         }
         if config.epoch < self.epoch {
-            let message = "this node has not yet learnt the configuration of the cursor; try again";
+            let message =
+                "the cursor is from a newer cluster configuration than this node has; try again";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if bucket.id != self.interest.bucket {
             return Err(resync_error(
-                "the bucket was dropped and created again, or swapped",
+                "the bucket was dropped and recreated, or swapped",
             ));
         }
         if bucket.info.feed_starts != self.starts {
@@ -216,13 +222,16 @@ impl FeedCursor {
         let site = self.site.as_deref();
         if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {
             return Err(resync_error(&format!(
-                "the cursor follows site {site}, which does not serve the bucket here"
+                "the cursor belongs to site {site}, but this node does not read the bucket from \
+                 that site"
             )));
         }
         let mut followed = (config.history.iter())
             .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
         if followed.any(|(_, history)| self.epoch < history.vacated) {
-            return Err(resync_error("a placement has left the site since"));
+            return Err(resync_error(
+                "a placement change removed replicas from the site after the cursor was issued",
+            ));
         }
         self.forced_in = forced_in;
         // The bucket may have fewer replicas now.
@@ -231,7 +240,7 @@ impl FeedCursor {
             .min(retired_directories_max(cluster, bucket));
         if config.retired(site) >= self.retired_max {
             return Err(resync_error(
-                "too many nodes have left or lost their disks since the cursor was current",
+                "too many nodes have left or lost their disks since the cursor was last up to date",
             ));
         }
         // Also in the same epoch: a forged cursor that lacks a member's log would never become current.

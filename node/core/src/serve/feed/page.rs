@@ -116,7 +116,9 @@ pub(super) fn acquire_permit(
 pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
     cx.out.event(Event::Refused { limit });
-    let message = format!("too many waiters read at once (limit {limit}); nothing was applied");
+    let message = format!(
+        "too many waiting requests are reading at once (limit {limit}); nothing was applied"
+    );
     ErrorBody::overloaded(limit, message)
 }
 
@@ -140,7 +142,7 @@ impl FeedOp {
     ) -> Result<Self, ErrorBody> {
         if !(1..=KEYS_PAGE_MAX).contains(&request.limit) || request.digests.len() > DIGESTS_MAX {
             return Err(invalid(format!(
-                "limit is 1 to {KEYS_PAGE_MAX}, and digests are at most {DIGESTS_MAX}"
+                "limit must be 1 to {KEYS_PAGE_MAX}, and at most {DIGESTS_MAX} digests are allowed"
             )));
         }
         let bucket = find_bucket_with_feed(cx, &request.bucket)?;
@@ -264,8 +266,10 @@ impl FeedOp {
             },
             Some((from, Err(PageRefusal::LogTrimmed))) => {
                 let name = cx.cluster.name(from);
-                let why =
-                    format!("the log of {name} has lost entries that the cursor had not passed");
+                let why = format!(
+                    "the feed log of {name} no longer has entries that this cursor has \
+                         yet to read"
+                );
                 self.fail(cx, resync_error(&why))
             }
             // A member that refuses for another reason counts as silent, and is asked again.
@@ -292,7 +296,7 @@ impl FeedOp {
         };
         if log.after.is_none() && !self.is_first {
             let name = cx.cluster.name(from);
-            let why = format!("{name} was silent or still joining when the snapshot began");
+            let why = format!("{name} was unresponsive or still joining when the snapshot began");
             return self.fail(cx, resync_error(&why));
         }
         self.members.record(from, answer);
@@ -488,11 +492,11 @@ impl FeedOp {
     fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
         let silent = match &self.silent_member_names(cx)[..] {
             [] => String::new(),
-            names => format!(" (no answer from {})", names.join(", ")),
+            names => format!(" (no response from {})", names.join(", ")),
         };
         let message = format!(
-            "{} cannot read some key of the feed from a majority of its replicas{silent}. Ask another \
-             node, or try again later; the cursor stays valid",
+            "{} cannot read a key in the feed from a majority of its replicas{silent}. Try \
+             another node, or try again later; the cursor stays valid",
             cx.cluster.name(cx.cluster.me)
         );
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
@@ -504,7 +508,7 @@ impl FeedOp {
     }
 
     fn fail_incomplete(&self, cx: &mut Cx<'_>) -> Flow {
-        let message = "the page of the feed was not complete in time; try again";
+        let message = "timed out reading a page of the feed; try again";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 

@@ -114,7 +114,7 @@ impl WaitOp {
                 Source::Items(key) => (resolve_key(cx, &query.bucket, key, &[])?.1, None),
                 Source::Index(_) => {
                     return Err(invalid(
-                        "an index cannot be waited for; follow the bucket's feed",
+                        "waiting is not supported on an index; follow the bucket's feed instead",
                     ));
                 }
             },
@@ -366,7 +366,7 @@ impl WaitOp {
         if self.until <= cx.now.mono {
             if self.waits && self.is_in_minority(cx) {
                 let message = format!(
-                    "{} reaches too few replicas of key {} to hear of its changes. {}",
+                    "{} can reach too few replicas of key {} to watch it for changes. {}",
                     cx.cluster.name(cx.cluster.me),
                     self.record_key,
                     cx.cluster.unreachable_advice()

@@ -449,7 +449,7 @@ impl ReadOp {
                     key: self.record_key.clone(),
                     from: cx.cluster.me,
                 });
-                let message = "replicas hold different values under one dot";
+                let message = "replicas hold different values with the same version id (dot)";
                 let error = ErrorBody::new(ErrorCode::Internal, message);
                 self.end(cx, Err(error))
             }
@@ -509,8 +509,8 @@ impl ReadOp {
         let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
         let silent = owners.missing(|node| self.has_answered(node));
         let message = format!(
-            "{} of {} replicas of key {} answered, and none has all that this session has seen \
-             (no answer from: {}). Try again when they are back",
+            "{} of {} replicas of key {} responded, but none has every version that this session \
+             has seen (no response from: {}). Try again when those nodes are back",
             self.quorum_answer_count(),
             owners.owners().len(),
             &self.record_key,
@@ -551,7 +551,7 @@ impl ReadOp {
                 return self.fail_behind_session(cx);
             }
             let key = &self.record_key;
-            let message = format!("no replica has sent the value of key {key} in time. Try again");
+            let message = format!("no replica sent the value of key {key} in time. Try again");
             return self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
         }
         if self.fallback_answer_count() > 0 && self.is_inconclusive() {
@@ -563,8 +563,8 @@ impl ReadOp {
             .missing(|node| self.counts_for_quorum(node))
             .filter(failed);
         let message = format!(
-            "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
-             Try again, or ask for fewer with a lower r",
+            "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
+             {}). Try again, or ask for fewer with a lower r",
             self.replica_answer_count(),
             self.quorum.owners().len(),
             &self.record_key,

@@ -10,7 +10,7 @@ impl WriteOp {
     pub(super) fn unknown_outcome_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let key = &self.write.record_key;
         let troubles = self.waiting.iter().map(|(node, copy)| {
-            let why = copy.limit.map_or("silent", Limit::as_str);
+            let why = copy.limit.map_or("no response", Limit::as_str);
             format!("{}: {why}", cx.cluster.name(*node))
         });
         let troubles = troubles.collect::<Vec<_>>().join(", ");
@@ -18,10 +18,16 @@ impl WriteOp {
         let w = self.quorum.needed();
         let lack = if count < w {
             let all = self.quorum.owners().len();
-            format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
+            format!(
+                "{count} of {all} replicas of key {key} acknowledged the write in time, \
+                 w={w} needed"
+            )
         } else {
             // Fallbacks do not count for pw, and a ring change needs a quorum in both rings.
-            format!("{count} nodes confirmed key {key} in time, but too few of its own replicas")
+            format!(
+                "{count} nodes acknowledged the write to key {key} in time, but too few of \
+                 them are primary replicas"
+            )
         };
         let message = if troubles.is_empty() {
             format!("{lack}. The write may appear later")
@@ -37,11 +43,11 @@ impl WriteOp {
     pub(super) fn unapplied_timeout_error(&self) -> ErrorBody {
         let key = &self.write.record_key;
         let message = match self.phase {
-            WritePhase::Reading(_) => format!("too few replicas of key {key} answered in time"),
+            WritePhase::Reading(_) => format!("too few replicas of key {key} responded in time"),
             WritePhase::AwaitingLease(_)
             | WritePhase::Minting(_)
             | WritePhase::Replicating { .. } => {
-                format!("the time was up before this node came to key {key}")
+                format!("the request timed out before this node could process key {key}")
             }
         };
         let message = format!("{message}; nothing was applied");
@@ -52,8 +58,8 @@ impl WriteOp {
     fn forgotten_error(&self) -> ErrorBody {
         let key = &self.write.record_key;
         let message = format!(
-            "key {key} may have applied and forgotten this write, and has not applied it now. \
-             Another retry cannot find that out; read the key"
+            "key {key} no longer remembers whether this write was already applied, so this \
+             attempt was not applied. Retrying will not help; read the key to check"
         );
         ErrorBody {
             limit: Some(Limit::RememberedOperations),
@@ -67,14 +73,14 @@ impl WriteOp {
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
                 let message = hybrid_clock::explain_clock_limit(*limit).map_or_else(
-                    || format!("limit {limit} is reached; nothing was applied, try later"),
-                    |why| format!("{why}; nothing was applied, try later"),
+                    || format!("limit {limit} is reached; nothing was applied. Try again later"),
+                    |why| format!("{why}; nothing was applied. Try again later"),
                 );
                 return ErrorBody::overloaded(*limit, message);
             }
             Refusal::OpIdReused => (
                 ErrorCode::OpIdReused,
-                format!("this operation id wrote something else to key {key}; use a new one"),
+                format!("another write to key {key} already used this operation id; use a new id"),
             ),
             // The write may only look old by this node's clock. Another node can tell.
             Refusal::TooOld if cx.cluster_time_ms().is_none() => {
@@ -84,8 +90,8 @@ impl WriteOp {
             Refusal::TooManySiblings(count) => (
                 ErrorCode::TooManySiblings,
                 format!(
-                    "key {key} has {count} siblings; read it and write with the context you get, \
-                     which merges them"
+                    "key {key} has {count} siblings; read the key, merge them, and write the \
+                     result with the returned context"
                 ),
             ),
             Refusal::SiblingsTooLarge {
@@ -95,9 +101,9 @@ impl WriteOp {
             } => (
                 ErrorCode::TooManySiblings,
                 format!(
-                    "key {key} has siblings of {held} bytes together, and {bytes} more would be over \
-                     the limit of {bytes_max}; read it and write with the context you get, which \
-                     merges them"
+                    "key {key} has siblings totalling {held} bytes, and {bytes} more would \
+                     exceed the limit of {bytes_max}; read the key, merge them, and write the \
+                     result with the returned context"
                 ),
             ),
             Refusal::PreconditionFailed => (
@@ -119,44 +125,46 @@ impl WriteOp {
             Refusal::CounterFull => (
                 ErrorCode::CounterFull,
                 format!(
-                    "counter {key} has too many shares of this node, or notes of retries; nothing was \
-                     applied. They are folded after tombstone_age, when all members are up"
+                    "counter {key} has too many shards from this node or too many entries for \
+                     retried increments; nothing was applied. These are compacted after \
+                     tombstone_age, when all members are up"
                 ),
             ),
             Refusal::BehindContext => (
                 ErrorCode::Stale,
                 format!(
-                    "no replica within reach has all of key {key} that the context has seen; nothing \
-                     was applied. Read it again, and use that context"
+                    "no reachable replica has all versions of key {key} that the context has \
+                     seen; nothing was applied. Read the key again, and use the new context"
                 ),
             ),
             Refusal::Overtaken => (
                 ErrorCode::Conflict,
                 format!(
-                    "fields of key {key} that the context has seen have changed or expired; nothing \
-                     was applied. Read it again, and use that context"
+                    "fields of key {key} that the context has seen have changed or expired; \
+                     nothing was applied. Read the key again, and use the new context"
                 ),
             ),
             Refusal::OutdatedContext if self.write.is_resent => (
                 ErrorCode::UnknownOutcome,
                 format!(
-                    "counter {key} was folded since it was read; read it to see whether it is deleted"
+                    "counter {key} was compacted since it was read; read it again to see whether \
+                     the delete was applied"
                 ),
             ),
             Refusal::OutdatedContext => (
                 ErrorCode::Conflict,
                 format!(
-                    "counter {key} was folded since it was read; nothing was applied. Read it again, and \
-                     delete with that context"
+                    "counter {key} was compacted since it was read; nothing was applied. Read it \
+                     again, and delete with the new context"
                 ),
             ),
             Refusal::Unreadable | Refusal::StaleGcEpoch | Refusal::BaseMissing => (
                 ErrorCode::Unavailable,
-                format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
+                format!("the coordinator's copy of key {key} is corrupt and not repaired yet"),
             ),
             Refusal::EqualDotsDiffer => (
                 ErrorCode::Internal,
-                format!("replicas of key {key} hold different values under one dot"),
+                format!("replicas of key {key} hold different values with the same version id"),
             ),
         };
         ErrorBody::new(code, message)

@@ -360,8 +360,8 @@ impl ForwardOp {
         }
         let key = &self.coordinators.record_key;
         let message = format!(
-            "{} coordinators were asked to write key {key}, and one said: {error}. Another may \
-             have applied it. Retry with the same operation id",
+            "the write to key {key} was sent to {} coordinators, and one reported: {error}. \
+             Another may have applied it. Retry with the same operation id",
             self.attempts.len(),
         );
         self.unknown_outcome_error(message)
@@ -377,7 +377,8 @@ impl ForwardOp {
     fn unknown_outcome_error(&self, message: String) -> ErrorBody {
         if self.is_for_strong_read() {
             let key = &self.coordinators.record_key;
-            let message = format!("the replicas of key {key} have not agreed in time; try again");
+            let message =
+                format!("the replicas of key {key} did not reach consensus in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
         ErrorBody::new(ErrorCode::UnknownOutcome, message)
@@ -496,9 +497,9 @@ impl ForwardOp {
                 String::new()
             };
             let message = format!(
-                "no answer in time from {names}, asked to coordinate the write of key {key}; \
-                 the cause may be other replicas{full}. The write may have been applied. Retry \
-                 with the same operation id"
+                "timed out waiting for {names} to coordinate the write to key {key}; other \
+                 replicas may be the cause{full}. The write may have been applied. Retry with \
+                 the same operation id"
             );
             return cx.fail(self.origin, self.unknown_outcome_error(message));
         }

@@ -56,12 +56,12 @@ impl CursorScope<'_> {
     pub(crate) fn invalid_cursor_error(self) -> ErrorBody {
         let other = match self {
             Self::Listing { .. } | Self::AnyListing => {
-                "of another bucket, an earlier one of this name, or another cluster"
+                "belongs to another bucket, an earlier bucket with this name, or another cluster"
             }
             Self::Query(..) => "belongs to another query",
-            Self::Feed(_) => "of another bucket",
+            Self::Feed(_) => "belongs to another bucket",
         };
-        let message = format!("the cursor is damaged, or {other}; begin again without it");
+        let message = format!("the cursor is corrupt or {other}; start again without a cursor");
         ErrorBody::new(ErrorCode::InvalidArgument, message)
     }
 

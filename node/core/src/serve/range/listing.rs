@@ -112,7 +112,7 @@ impl ListingOp {
         check_quorum("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
         if !(1..=KEYS_PAGE_MAX).contains(&request.limit) {
             return Err(invalid(format!(
-                "limit is 1 to {KEYS_PAGE_MAX}, not {}",
+                "limit must be 1 to {KEYS_PAGE_MAX}, not {}",
                 request.limit
             )));
         }
@@ -255,7 +255,8 @@ impl ListingOp {
         self.position = match merged.stop.as_ref().map(RecordKey::parse) {
             Some(Some(stop)) => stop,
             Some(None) => {
-                let message = "a replica has sent a damaged page; list again from the last cursor";
+                let message =
+                    "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
             None if self.last == self.last_token() => return self.reply_with_page(cx, None),
@@ -405,7 +406,8 @@ impl ListingOp {
             .flat_map(|quorum| quorum.missing(has_answered));
         let silent: BTreeSet<NodeId> = silent.collect();
         let message = format!(
-            "too few replicas of bucket {:?} answered in time, r={} needed (no usable answer from {})",
+            "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
+             from {})",
             self.bucket.info.name,
             self.request.r.unwrap_or(self.bucket.info.r),
             cx.cluster.names(silent).join(", "),

@@ -44,7 +44,7 @@ impl Interval {
         let to = read(&range.to)?;
         if to.is_some() && from > to {
             return Err(invalid(
-                "from lies after to; from is the lower bound in both directions",
+                "from is greater than to; from is the lower bound even in reverse order",
             ));
         }
         let past = prefix
@@ -104,7 +104,7 @@ impl Plan {
         let limit = request.limit;
         if limit == 0 || limit > KEYS_PAGE_MAX {
             return Err(invalid(format!(
-                "limit is 1 to {KEYS_PAGE_MAX}, not {limit}"
+                "limit must be 1 to {KEYS_PAGE_MAX}, not {limit}"
             )));
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
@@ -112,7 +112,7 @@ impl Plan {
             Source::Items(_) if !bucket.info.sorted => return Err(unsorted_bucket_error(&bucket)),
             Source::Items(_) if request.range.skipped => {
                 return Err(invalid(
-                    "skipped is for an index; a collection skips nothing",
+                    "skipped applies only to index queries, not to collections",
                 ));
             }
             Source::Items(key) => {
@@ -198,7 +198,7 @@ impl Plan {
             .map(|index| now.index(&index.name))
             .transpose()?;
         if now.id != self.bucket.id || index != self.index() {
-            let message = "the bucket or the index was dropped and created again during the query";
+            let message = "the bucket or the index was dropped and recreated during the query";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         Ok(())
@@ -294,14 +294,14 @@ fn term_interval(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody
     }
     if index.kind == TermKind::Number && range.prefix.is_some() {
         return Err(invalid(format!(
-            "index {name:?} has numbers, which have no prefix; use from and to"
+            "index {name:?} holds numbers and does not support prefix; use from and to"
         )));
     }
     let Interval { low, high } = Interval::from_conditions(range, |bound| {
         let term = index::term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid(format!(
-                "index {name:?} has numbers; ask for one, such as 42 or -0.5"
+                "index {name:?} holds numbers; query it with a number, such as 42 or -0.5"
             ))
         })
     })?;

@@ -433,7 +433,7 @@ impl QueryOp {
         } else {
             Err(ErrorBody::new(
                 ErrorCode::Internal,
-                "a get was answered like another request",
+                "unexpected response type for a get",
             ))
         };
         let at = number.checked_sub(self.page.examined as usize);
@@ -464,7 +464,7 @@ impl QueryOp {
         let bucket = &self.plan.bucket.info.name;
         if !self.candidates.is_empty() {
             let message = format!(
-                "the replicas of an item in bucket {bucket:?} did not answer in time. Try again"
+                "the replicas of an item in bucket {bucket:?} did not respond in time. Try again"
             );
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
@@ -477,8 +477,8 @@ impl QueryOp {
             let name = cx.cluster.name(node);
             troubles.push(match self.refusals.get(&node) {
                 Some(refusal) => format!("{name}: {refusal}"),
-                None if !cx.cluster.reaches(node) => format!("{name}: out of reach"),
-                None if self.pages.is_asked(node) => format!("{name}: silent"),
+                None if !cx.cluster.reaches(node) => format!("{name}: unreachable"),
+                None if self.pages.is_asked(node) => format!("{name}: no response"),
                 None => continue,
             });
         }
@@ -496,7 +496,7 @@ impl QueryOp {
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
         let message = format!(
-            "too few replicas in bucket {bucket:?} answered the query ({troubles}). Try again"
+            "too few replicas in bucket {bucket:?} responded to the query ({troubles}). Try again"
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

@@ -105,8 +105,9 @@ fn propose(
     }
     if !cx.may_vote(&write.record_key) {
         let message = format!(
-            "{} does not vote yet: after a start, a majority of all members must accept it, and after a \
-             lost disk it must be rebuilt. Nothing was applied; see `quorate cluster status`",
+            "{} cannot vote on strong keys yet: a node must register with a majority of all \
+             members after it starts, and must be rebuilt after losing its disk. Nothing was \
+             applied; see `quorate cluster status`",
             cx.cluster.name(cx.cluster.me)
         );
         return Err(ErrorBody::new(ErrorCode::Unavailable, message));

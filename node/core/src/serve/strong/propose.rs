@@ -413,14 +413,15 @@ impl ProposeOp {
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
             let message = format!(
-                "a majority of the replicas of key {key} has not confirmed the write in time \
-                 (no vote from {silent}). It may have been applied. Retry with the same operation id"
+                "a majority of the replicas of key {key} did not acknowledge the write in time \
+                 (no vote from {silent}). The write may have been applied. Retry with the same \
+                 operation id"
             );
             return ErrorBody::new(ErrorCode::UnknownOutcome, message);
         }
         let message = format!(
-            "a majority of the replicas of key {key} has not answered in time (no vote from {silent}); \
-             nothing was applied"
+            "a majority of the replicas of key {key} did not respond in time (no vote from \
+             {silent}); nothing was applied"
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
@@ -456,15 +457,18 @@ impl ProposeOp {
                 });
             }
             OpAnswer::OpIdReused => {
-                let message =
-                    format!("this operation id did something else to key {shown}; use a new one");
+                let message = format!(
+                    "this operation id was already used for a different operation on key \
+                         {shown}; use a new id"
+                );
                 return error(ErrorCode::OpIdReused, message);
             }
             OpAnswer::Unknown => {
                 let message = format!(
-                    "key {shown} may have applied and forgotten this operation, and has not applied it now; \
-                     read the key. A busy key needs an operation id with a time of the last 30 seconds: \
-                     that of a library, or a UUID of version 7 from a correct clock"
+                    "key {shown} no longer remembers whether this operation was already applied, \
+                     so this attempt was not applied; read the key to check. On a busy key, the \
+                     operation id needs a timestamp from the last 30 seconds: use a client \
+                     library, or a version 7 UUID from an accurate clock"
                 );
                 return Response::Error(ErrorBody {
                     limit: Some(Limit::RememberedOperations),
@@ -637,7 +641,7 @@ impl ProposeOp {
         if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.record_key) {
             return self.propose_next_or_finish(cx);
         }
-        self.fail_over(cx, "this node has no part in the key any more")
+        self.fail_over(cx, "this node is no longer a replica of the key")
     }
 
     /// Fails all writes, because the local replica has refused to take part.
@@ -684,11 +688,11 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         ),
         OpRefusal::NoNumber => (
             ErrorCode::Conflict,
-            format!("the value of key {key} is no integer; nothing was applied"),
+            format!("the value of key {key} is not an integer; nothing was applied"),
         ),
         OpRefusal::Range => (
             ErrorCode::Conflict,
-            format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
+            format!("incrementing key {key} would overflow 64 bits; nothing was applied"),
         ),
         OpRefusal::NoValue => (
             ErrorCode::NotFound,
@@ -697,9 +701,9 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         OpRefusal::NoObject => (
             ErrorCode::Conflict,
             format!(
-                "the value of key {key} is no JSON object with at most {FIELDS_MAX} fields, {DEPTH_MAX} \
-                 levels, and unique names of up to {NAME_BYTES_MAX} bytes; nothing was applied. Replace it \
-                 with a put"
+                "the value of key {key} is not a JSON object with at most {FIELDS_MAX} fields, \
+                 {DEPTH_MAX} levels, and unique names of up to {NAME_BYTES_MAX} bytes; nothing \
+                 was applied. Replace it with a put"
             ),
         ),
         OpRefusal::TooManyFields => (
@@ -709,7 +713,8 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         OpRefusal::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(
-                "the value of key {key} would exceed the bucket's maximum; nothing was applied"
+                "the value of key {key} would exceed the bucket's maximum size; nothing was \
+                 applied"
             ),
         ),
     };

@@ -391,7 +391,8 @@ impl StrongReadOp {
         if self.deadline <= cx.now.mono {
             let answered = self.states.answers().map(|(node, _)| node);
             let message = format!(
-                "the replicas of key {} have not agreed in time (answered: {}); a majority has to. Try again",
+                "a majority of the replicas of key {} did not reach consensus in time \
+                 (responded: {}). Try again",
                 &self.record_key,
                 cx.cluster.names(answered).join(", "),
             );

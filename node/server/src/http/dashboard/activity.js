@@ -60,7 +60,7 @@ export async function lookAtActivity(view) {
     drawTop(top);
     drawSlow(slow);
     const silent = [...new Set([...top.silent, ...slow.silent])];
-    say($("activity-note"), silent.length ? `No answer from ${abridged(silent, 12)}.` : "");
+    say($("activity-note"), silent.length ? `No response from ${abridged(silent, 12)}.` : "");
     $("activity").hidden = false;
   } catch (error) {
     if (error.status !== 403) throw error;

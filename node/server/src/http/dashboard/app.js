@@ -102,7 +102,7 @@ async function ask(path, body, reviver) {
 /** Says why `ask` has failed. If the token is the reason, also asks for another one. */
 function reason(error) {
   if (error instanceof Denied) demand(error.message);
-  return error.answered || error instanceof Denied ? error.message : "This node does not answer.";
+  return error.answered || error instanceof Denied ? error.message : "This node is not responding.";
 }
 
 /** Narrows each partition's `replicas` to the site of the answering node. `everywhere` keeps all. */
@@ -162,12 +162,12 @@ function showFailures(samples) {
   show(note, found, () =>
     found.length
       ? [
-          `On ${me} since it began: ${found
+          `On ${me} since it started: ${found
             .slice(0, 4)
             .map(([op, word, many]) => `${op} ${word.replaceAll("_", " ")} ${count(many)}`)
             .join(", ")}`,
         ]
-      : [`None on ${me} since it began.`],
+      : [`None on ${me} since it started.`],
   );
 }
 
@@ -191,12 +191,12 @@ function trouble(error) {
   document.body.classList.add("stale");
   const me = view.status?.answered_by ?? "This node";
   $("summary").className = "bad";
-  say($("summary"), error.answered ? `${me} cannot answer` : `${me} does not answer`);
+  say($("summary"), error.answered ? `${me} cannot serve requests` : `${me} is not responding`);
   const why = error.answered
-    ? `${me} answers: ${error.message}.`
-    : `${me} does not answer. Other nodes may still serve; each has this page.`;
+    ? `${me} reports: ${error.message}.`
+    : `${me} is not responding. Try the dashboard of another node.`;
   const seen = new Date(view.seen).toLocaleTimeString();
-  const since = view.seen ? ` What you see is from ${seen}.` : "";
+  const since = view.seen ? ` Showing data from ${seen}.` : "";
   showNotices([["bad", `${why}${since} Trying again.`]]);
 }
 
@@ -271,7 +271,7 @@ document.addEventListener("keydown", (event) => {
 function demand(why) {
   view.token = "";
   sessionStorage.removeItem(TOKEN_ITEM);
-  say($("token-why"), why ? `This token is not accepted: ${why}.` : "");
+  say($("token-why"), why ? `The token was rejected: ${why}.` : "");
   say($("summary"), "");
   say($("facts"), "");
   document.title = "Quorate";

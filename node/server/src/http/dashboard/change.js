@@ -9,7 +9,7 @@ export function change(view, transfers, plan) {
   const under = transfers.state !== "stable";
   say(
     $("h-change"),
-    under ? "Change in progress" : transfers.staged.length ? "Staged change" : "Change of the ring",
+    under ? "Change in progress" : transfers.staged.length ? "Staged change" : "Ring change",
   );
   $("change").classList.toggle("quiet", !under && !transfers.staged.length);
   show($("change-body"), [transfers, plan], () =>
@@ -23,7 +23,7 @@ export function change(view, transfers, plan) {
 
 /** A scoped token gets neither the note nor the staged changes. */
 function atRest({ note }) {
-  return note ? `Nothing is staged. The last change: ${note}.` : "No change is running.";
+  return note ? `Nothing is staged. The last change: ${note}.` : "No ring change is in progress.";
 }
 
 function underWay(view, { note, state, epoch, transfers }) {
@@ -112,11 +112,11 @@ function staged(view, { staged }, plan) {
         { class: "facts" },
         fact("replicas to move", `${plural(plan.moves.length, "replica")}, ${bytes(plan.bytes)}`),
         fact(
-          "share of all",
-          `${percent(plan.moved_share)} (least possible ${percent(plan.minimum_share)})`,
+          "share of all replicas",
+          `${percent(plan.moved_share)} (minimum ${percent(plan.minimum_share)})`,
         ),
         fact(
-          "fullest node over the mean",
+          "fullest node relative to the mean",
           `${plan.balance_before.toFixed(2)} → ${plan.balance_after.toFixed(2)}`,
         ),
       ),

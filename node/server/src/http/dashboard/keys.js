@@ -98,8 +98,8 @@ export class Keys {
     this.empty("items", "value");
     const limit = this.bucket.sorted ? SORTED_PAGE : KEYS_PAGE;
     const url = `kv/${this.path}?prefix=${percent(utf8(prefix))}&limit=${limit}`;
-    const head = el("h3", {}, "Keys ", el("span", { class: "aside" }, "in the order of their hashes"));
-    const none = prefix ? "No key begins with this." : "The bucket is empty.";
+    const head = el("h3", {}, "Keys ", el("span", { class: "aside" }, "in hash order"));
+    const none = prefix ? "No key has this prefix." : "The bucket is empty.";
     let last = null;
     this.paged(pane("keys", head), none, async (cursor) => {
       const page = await this.view.ask(`${url}&cursor=${cursor}`);

@@ -56,7 +56,7 @@ export function series({ until, seconds }) {
 /** Shows how the requests are spread over the nodes, and what the charts lack. */
 export function spread(view, { nodes, seconds }) {
   const rates = view.order.filter((node) => node in nodes).map((node) => [node, nodes[node]]);
-  const caption = "By the node that was asked, over 10 s";
+  const caption = "By receiving node, over 10 s";
   const busiest = `: the ${BUSIEST_MAX} busiest of ${rates.length}`;
   say($("h-by-node"), isCrowd(view) ? caption + busiest : caption);
   if (isCrowd(view)) rates.sort(([, a], [, b]) => b - a).splice(BUSIEST_MAX);

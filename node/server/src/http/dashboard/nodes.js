@@ -112,12 +112,12 @@ function update(item, node) {
   );
   const tags = [
     [node.hints_held, `holds ${plural(node.hints_held, "hint")}`, "warn"],
-    [node.hints_owed, `waits for ${plural(node.hints_owed, "hint")}`, "warn"],
+    [node.hints_owed, `${plural(node.hints_owed, "hint")} pending`, "warn"],
     [node.behind_keys, `${plural(node.behind_keys, "key")} behind`, "warn"],
-    [node.rebuilding, "rebuilding: its copies do not count", "bad"],
+    [node.rebuilding, "rebuilding: excluded from read quorums", "bad"],
     ...node.jobs.map((job) => [true, `${job.kind}: ${progress(job.progress)}`, "info"]),
-    ...node.building.map((job) => [true, `builds ${job.index}: ${progress(job.progress)}`, "warn"]),
-    [node.corrupt, `${plural(node.corrupt, "damaged record")} found`, "bad"],
+    ...node.building.map((job) => [true, `building ${job.index}: ${progress(job.progress)}`, "warn"]),
+    [node.corrupt, `${plural(node.corrupt, "corrupt record")} found`, "bad"],
     [node.quarantined, `${plural(node.quarantined, "record")} in quarantine`, "warn"],
   ].filter(([is]) => is);
   // Hints and differing keys are on most nodes while one is down, so they do not mark a node.
@@ -147,7 +147,7 @@ export function notices(view) {
     tell(({ state }) => state === gone, `are ${gone}`, (node) => away(view, node));
   }
   tell(({ rebuilding }) => rebuilding, "are being rebuilt", ({ name }) => {
-    const until = "until then its copies do not count for reads";
+    const until = "until that finishes, it is excluded from read quorums";
     return ["warn", `${name} lost data and is being rebuilt; ${until}.`];
   });
   if (cluster.under_replicated.length) {
@@ -156,7 +156,7 @@ export function notices(view) {
     found.push(["warn", `${what} ${why} To add one:`, "quorate ring stage join NODE"]);
   }
   if (cluster.corrupt) {
-    const what = plural(cluster.corrupt, "damaged record");
+    const what = plural(cluster.corrupt, "corrupt record");
     const text = `${what} found, to be repaired from other replicas. To check everything:`;
     found.push(["bad", text, "quorate verify"]);
   }
@@ -169,7 +169,7 @@ export function notices(view) {
   if (waiting.length && cluster.ring_state === "stable" && !view.transfers?.staged.length) {
     const names = abridged(waiting.map(({ name }) => name), NAMES_MAX);
     const text = `${names} joined and ${waiting.length === 1 ? "owns" : "own"} nothing yet.`;
-    found.push(["info", `${text} To give a share:`, `quorate ring stage join ${waiting[0].name}`]);
+    found.push(["info", `${text} To assign partitions:`, `quorate ring stage join ${waiting[0].name}`]);
   }
   return found;
 }
@@ -216,8 +216,8 @@ function outage(view) {
   if (!hasMajority(view)) {
     const text =
       "No majority is up, so the ring and the buckets cannot be changed. The others may only be " +
-      "cut off from this node: look at their pages. If they are lost for good, make sure that " +
-      "they are stopped, give up each, and read the plan:";
+      "unreachable from this node: check their dashboards. If they are permanently lost, make sure " +
+      "they are stopped, remove each as dead, and review the plan:";
     found.push(["bad", text, "quorate ring stage remove NODE --dead", "quorate ring plan"]);
   }
   return found;
@@ -228,19 +228,19 @@ function away(view, node) {
   const is = `${node.name} is ${node.state}`;
   const text = since ? `${is} since ${new Date(since).toLocaleTimeString()}.` : `${is}.`;
   if (node.state === "suspect") {
-    return ["warn", `${text} It has not answered its peers lately.`];
+    return ["warn", `${text} It has not responded to its peers recently.`];
   }
   const takesPart = view.transfers?.transfers.some((row) => row.node === node.name);
   const delays = view.status.cluster.ring_state !== "stable" && takesPart;
-  if (!node.owned && !delays) return ["warn", `${text} It owns nothing.`];
-  const waits = delays ? " The change of the ring waits for it." : "";
+  if (!node.owned && !delays) return ["warn", `${text} It owns no partitions.`];
+  const waits = delays ? " The ring change is waiting for it." : "";
   const owed = node.hints_owed
     ? ` Other nodes hold ${plural(node.hints_owed, "write")} for it.`
     : "";
   if (!hasMajority(view)) return ["bad", `${text}${waits}${owed}`];
   return [
     "bad",
-    `${text}${waits}${owed} Start it. If it will not come back, give it up:`,
+    `${text}${waits}${owed} Start it. If it will not come back, remove it:`,
     `quorate ring stage remove ${node.name} --dead`,
   ];
 }
@@ -268,7 +268,7 @@ export function summary(view) {
     [
       `ring ${cluster.epoch} ${cluster.ring_state}`,
       cluster.hints ? plural(cluster.hints, "hint") : "no hints",
-      cluster.corrupt ? `${count(cluster.corrupt)} damaged` : "nothing damaged",
+      cluster.corrupt ? `${count(cluster.corrupt)} corrupt` : "no corruption",
     ].join(" · "),
   );
   for (const me of document.getElementsByClassName("me")) say(me, answered_by);

@@ -14,23 +14,23 @@ function verdict(found) {
     ({ state }) => !["down", "silent", "unreadable", "suspect"].includes(state),
   );
   const missing = found.replicas.length - answered.length;
-  const silent = missing ? ` ${plural(missing, "replica")} did not answer.` : "";
-  if (!answered.length) return ["bad", "No replica answered."];
+  const silent = missing ? ` ${plural(missing, "replica")} did not respond.` : "";
+  if (!answered.length) return ["bad", "No replica responded."];
   const kinds = new Set(answered.map(dots));
   if (1 < kinds.size) {
     return [
       "warn",
-      `The replicas differ; the next read or comparison repairs them.${silent}`,
+      `The replicas differ; read repair or anti-entropy will reconcile them.${silent}`,
     ];
   }
   const versions = answered[0].versions;
   const live = versions.filter(({ tombstone }) => !tombstone).length;
   const what = !versions.length
-    ? `No replica ${missing ? "that answered " : ""}has this key.`
+    ? `No replica ${missing ? "that responded " : ""}has this key.`
     : !live
       ? "It is deleted: only a tombstone is left."
       : live === 1
-        ? `All that answered hold the same version.`
+        ? `All responding replicas hold the same version.`
         : `${live} siblings, written concurrently; the next write with a context replaces them.`;
   return [missing ? "warn" : 1 < live ? "warn" : "good", what + silent];
 }

@@ -74,8 +74,8 @@ export function hints(view) {
   const kept = rows.map(({ name, hints_for }) => [name, hints_for ?? {}]);
   const held = new Map(kept);
   const none = view.status.nodes.some(({ version }) => version === "")
-    ? "No hints on the nodes that answered."
-    : "No hints: no write waits for its delivery.";
+    ? "No hints on the nodes that responded."
+    : "No hints are waiting for delivery.";
   show($("hints"), [kept, view.order, none], () => {
     if (!kept.length) return empty(none);
     if (isCrowd(view)) return hintsByOwner(kept);
@@ -112,12 +112,12 @@ export function sync(view, report) {
   show($("sync"), [[...rows], converged, reasons, view.order, moved, bytes(cost)], () => {
     if (!pairs.size) return empty("A single node has no replicas to compare.");
     const text = converged
-      ? "Every pair of replicas is equal."
+      ? "All replicas are in sync."
       : differ
         ? `${plural(differ, "pair")} of replicas ${differ === 1 ? "differs" : "differ"}.`
         : unknown
           ? `The state of ${plural(unknown, "pair")} of replicas is unknown.`
-          : `Unknown: ${reasons[0] ?? "some nodes did not answer"}.`;
+          : `Unknown: ${reasons[0] ?? "some nodes did not respond"}.`;
     return [
       el("p", { class: converged ? "good" : "warn" }, text),
       isCrowd(view)
@@ -142,7 +142,7 @@ function describe(view, pair) {
       : "different";
   const behind = pair.behind_keys ? `; ${plural(pair.behind_keys, "key")} behind` : "";
   const trouble = pair.trouble ? `; ${pair.trouble}` : "";
-  const title = `${pair.node} and ${pair.peer}: ${state}; last agreed ${agreed}${behind}${trouble}`;
+  const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${agreed}${behind}${trouble}`;
   const [how, sign] = away.length ? ["warn", "?"] : pair.equal ? ["good", "="] : ["bad", "≠"];
   return [how, `${sign} ${agreed}`, title];
 }

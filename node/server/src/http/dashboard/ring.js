@@ -100,7 +100,7 @@ export class RingView {
     );
     this.svg.classList.toggle("seams", many <= SEAMS_MAX);
     if (1 < step)
-      say($("ring-help"), `One of every ${step} partitions is drawn; the arrow keys reach all.`);
+      say($("ring-help"), `One of every ${step} partitions is drawn; use the arrow keys to select any.`);
     return [
       ...arcs,
       el("g", { class: "movers" }, ...moving),

@@ -24,11 +24,11 @@ impl AnswerMetrics {
         // Histogram buckets double: from 1 to 64 siblings, and from 16 to 8,192 bytes of context.
         let siblings = Histogram::new(exponential_buckets(1.0, 2.0, 7));
         let context_bytes = Histogram::new(exponential_buckets(16.0, 2.0, 10));
-        let help = "Values in the answers of reads that found any";
+        let help = "Siblings returned per read that found a value";
         registry.register("siblings_returned", help, siblings.clone());
-        let help = "Sizes of the contexts in answers";
+        let help = "Size of the causal contexts in responses";
         registry.register("context_bytes", help, context_bytes.clone());
-        let help = "Writes that used a fallback";
+        let help = "Writes that used a fallback node (sloppy quorum)";
         Self {
             siblings,
             context_bytes,

@@ -39,7 +39,7 @@ impl Background {
         let sessions = register_family::<Counter>(
             registry,
             "antientropy_rounds",
-            "Completed comparisons with peers",
+            "Completed anti-entropy exchanges",
         );
         let outcome = |outcome| sessions.get_or_create(&[("outcome", outcome)]).clone();
         Self {
@@ -48,12 +48,12 @@ impl Background {
             moved_keys: single(
                 registry,
                 "antientropy_keys_repaired",
-                "Records sent or received to repair differences",
+                "Records sent or received by anti-entropy",
             ),
             moved_bytes: single(
                 registry,
                 "antientropy_bytes",
-                "Bytes sent and received by comparisons",
+                "Bytes sent and received by anti-entropy",
             ),
             tree_corrections: single(
                 registry,
@@ -61,18 +61,26 @@ impl Background {
                 "Leaves of the Merkle tree that did not match the stored records",
             ),
             scrub_passes: single(registry, "scrub_passes", "Completed scrub passes"),
-            scrub_records: single(registry, "scrub_records", "Read by passes that ended"),
-            scrub_bytes: single(registry, "scrub_bytes", "Read by passes that ended"),
+            scrub_records: single(
+                registry,
+                "scrub_records",
+                "Amount read by completed scrub passes",
+            ),
+            scrub_bytes: single(
+                registry,
+                "scrub_bytes",
+                "Amount read by completed scrub passes",
+            ),
             repaired: single(
                 registry,
                 "storage_repaired_records",
-                "Damaged records repaired since the start",
+                "Corrupt records repaired since the start",
             ),
             log_bytes: single(registry, "feed_log_bytes", "Size of the logs of all feeds"),
             log_oldest: single(
                 registry,
                 "feed_log_oldest_timestamp_seconds",
-                "When the oldest entry of these logs was written; 0 if there is none",
+                "Timestamp of the oldest feed log entry; 0 if there is none",
             ),
             waiters: single(
                 registry,
@@ -92,7 +100,7 @@ impl Background {
             compacted: single(
                 registry,
                 "clocks_compacted",
-                "Clocks from which entries of closed epochs were removed",
+                "Version vectors pruned of entries for closed actor epochs",
             ),
             dropped: single(
                 registry,
@@ -102,7 +110,7 @@ impl Background {
             indexes_built: single(
                 registry,
                 "indexes_built",
-                "Builds of indexes that ended here",
+                "Index builds completed on this node",
             ),
             share: single(
                 registry,

@@ -48,11 +48,11 @@ impl BucketFamilies {
             requests: Family::default(),
             durations: Family::new_with_constructor(histogram),
         };
-        let help = "Answered requests of clients, by bucket";
+        let help = "Completed client requests, by bucket";
         registry.register("bucket_requests", help, families.requests.clone());
         registry.register_with_unit(
             "bucket_request_duration",
-            "Time from request to answer, by bucket",
+            "Request latency, by bucket",
             Unit::Seconds,
             families.durations.clone(),
         );

@@ -75,7 +75,7 @@ impl ClusterMetrics {
         let moved = register_family::<Counter>(
             registry,
             "transfer_bytes",
-            "Bytes received for changes of the ring",
+            "Bytes received for ring changes",
         );
         let rtt = Family::default();
         registry.register_with_unit(
@@ -87,14 +87,15 @@ impl ClusterMetrics {
         let expiry = Family::default();
         registry.register_with_unit(
             "certificate_expiry_timestamp",
-            "When this node's certificate and its CA's expire",
+            "Expiry time of the node and CA certificates",
             Unit::Seconds,
             expiry.clone(),
         );
         let agreed = Gauge::default();
         registry.register_with_unit(
             "antientropy_last_success_timestamp",
-            "When the pair of replicas that has waited longest last agreed; 0 if one never has",
+            "Time of the last successful anti-entropy exchange with the least recently \
+             synchronized peer; 0 if a peer has had none",
             Unit::Seconds,
             agreed.clone(),
         );
@@ -102,7 +103,8 @@ impl ClusterMetrics {
         let site_behind = Family::default();
         registry.register_with_unit(
             "site_lag",
-            "Age of the oldest agreed comparison with each other site; at least the uptime if none agreed",
+            "Time since the least recently synchronized peer in each other site was in sync; at \
+             least the uptime if it never was",
             Unit::Seconds,
             site_lag.clone(),
         );
@@ -114,19 +116,23 @@ impl ClusterMetrics {
         let gc_blocked = Family::default();
         registry.register_with_unit(
             "gc_blocked",
-            "For how long a member has kept this node from collecting tombstones",
+            "How long a member has blocked tombstone garbage collection on this node",
             Unit::Seconds,
             gc_blocked.clone(),
         );
         Self {
             gc_blocked,
-            owned: register_family(registry, "ring_partitions_owned", "Partitions of this node"),
+            owned: register_family(
+                registry,
+                "ring_partitions_owned",
+                "Partitions owned by this node",
+            ),
             transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
             transfer_bytes: moved.get_or_create(&[("direction", "in")]).clone(),
             pairs: register_family(
                 registry,
                 "antientropy_pairs",
-                "Peers, by the result of the last comparison",
+                "Peers, by the result of the last anti-entropy exchange",
             ),
             behind_keys: single(
                 registry,
@@ -136,7 +142,7 @@ impl ClusterMetrics {
             rebuilding: single(
                 registry,
                 "rebuilding",
-                "1 while the copies of this node do not count for reads",
+                "1 while this node does not count towards read quorums",
             ),
             rebuild_left: single(
                 registry,

@@ -32,8 +32,11 @@ impl HintMetrics {
             registry.register(name, help, gauges.clone());
             gauges
         };
-        let pending = gauges("hints_pending", "Hints kept, by target");
-        let bytes = gauges("hints_pending_bytes", "Size of the hints kept, by target");
+        let pending = gauges("hints_pending", "Stored hints, by target node");
+        let bytes = gauges(
+            "hints_pending_bytes",
+            "Size of stored hints, by target node",
+        );
         let oldest = Family::<OwnerLabel, Gauge>::default();
         registry.register_with_unit(
             "hint_oldest_age",
@@ -49,7 +52,7 @@ impl HintMetrics {
             stored: single(
                 registry,
                 "hints_stored",
-                "Times a fallback was asked to keep a hint",
+                "Times a fallback node was asked to store a hint",
             ),
             replayed: [outcome("lost"), outcome("delivered")],
         }

@@ -17,10 +17,11 @@ pub(crate) struct Reads {
 
 impl Reads {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let help = "Reads with a slow replica: another one was asked, or the budget was spent";
+        let help =
+            "Reads with a slow replica: hedged to another replica, or over the hedging budget";
         let hedges = register_family::<Counter>(registry, "hedged_reads", help);
         let outcome = |outcome| hedges.get_or_create(&[("outcome", outcome)]).clone();
-        let help = "Records that queries have examined, had to read one by one, and found";
+        let help = "Records that queries examined, read individually, and returned";
         let records = register_family::<Counter>(registry, "query_records", help);
         Self {
             queried: ["examined", "read", "found"]

@@ -55,7 +55,7 @@ pub(super) async fn since(
         };
         // A silent node may have a write that the earlier backup has missed, and that is acknowledged by now.
         if !page.silent.is_empty() {
-            break format!("no answer from {}", page.silent.join(", "));
+            break format!("no response from {}", page.silent.join(", "));
         }
         stalled = if page.stalled { stalled + 1 } else { 0 };
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
@@ -67,11 +67,11 @@ pub(super) async fn since(
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
         } else if changed.len() > CHANGED_MAX || stalled > STALLED_MAX {
-            break "it does not catch up".to_owned();
+            break "the backup could not catch up with it".to_owned();
         }
     };
     note(&format!(
-        "the feed of {name} cannot be used ({why}); listing all its keys"
+        "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None
 }

@@ -69,8 +69,8 @@ impl Folder {
             folder.suffix = "";
             if keys.decrypts() && folder.has_manifest()? {
                 note(&format!(
-                    "warning: {} is not encrypted, so --identity is not used for it; if it was made with \
-                     recipients, somebody has replaced it",
+                    "warning: {} is not encrypted, so --identity is ignored; if you created this \
+                     backup with encryption, somebody has replaced it",
                     folder.name
                 ));
             }
@@ -89,14 +89,15 @@ impl Folder {
             (
                 "",
                 ENCRYPTED,
-                "is encrypted; continue it with its recipients and --identity, or choose a new directory",
+                "is encrypted; resume it with the same recipients and --identity, or choose a new \
+                 directory",
             )
         };
         let folder = Self::new(target, keys, other)?;
         let lock = folder.lock()?;
         if folder.has_manifest()? {
             return Err(Failure::usage(format!(
-                "{} has a backup that {kind}",
+                "{} already contains a backup that {kind}",
                 folder.name
             )));
         }
@@ -200,7 +201,7 @@ impl Folder {
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
-                "{} has other files, such as {other:?}; choose a new directory",
+                "{} contains other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
             _ => Ok(()),
@@ -256,7 +257,8 @@ impl Folder {
         self.keys.decrypt(bytes).map_err(|error| {
             if matches!(error, DecryptError::NoMatchingKeys) {
                 Failure::usage(format!(
-                    "{at} is encrypted to other keys than those of --identity"
+                    "{at} is encrypted to other keys than those in --identity; use the private \
+                     key of one of the backup's recipients"
                 ))
             } else {
                 Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
@@ -322,7 +324,9 @@ impl Folder {
             }
         };
         if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
-            return Err(Failure::usage(format!("{name:?} is not beside it")));
+            return Err(Failure::usage(format!(
+                "{name:?} does not name a backup in the same parent directory"
+            )));
         }
         Self::open(&path, &self.keys)
     }
@@ -350,7 +354,7 @@ fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
         Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
         Ok(_) | Err(_) => Err(io::Error::other(
-            "it is a link or a special file, which no backup has",
+            "expected a regular file, but found a link or a special file",
         )),
     }
 }

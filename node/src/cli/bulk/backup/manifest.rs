@@ -228,7 +228,8 @@ impl Manifest {
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if format > FORMAT {
             return Err(Failure::usage(format!(
-                "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
+                "{at} has format {format} and was written by a newer release; this release reads \
+                 format {FORMAT}. Use a newer quorate binary"
             )));
         }
         let rest = bytes
@@ -237,8 +238,8 @@ impl Manifest {
             .unwrap_or_default();
         if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
             let message = format!(
-                "{at} is damaged: its checksum is wrong. If you can repair the text, delete the line \
-                 with the checksum"
+                "{at} is damaged: its checksum does not match. If you can repair the file by \
+                 hand, also delete the line with the checksum"
             );
             return Err(Failure::new(ErrorCode::Internal, message));
         }
@@ -272,7 +273,7 @@ impl Manifest {
             .flat_map(|part| [part.keys, part.read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
         if counts.fold(0, u64::saturating_add) > COUNTS_MAX {
-            return Err("its counts are too large".to_owned());
+            return Err("its key or byte counts are too large to be valid".to_owned());
         }
         Ok(manifest)
     }
@@ -309,7 +310,7 @@ impl Manifest {
         let json = json.map_err(|error| Failure::usage(error.to_string()))?;
         if json.len() > TEXT_BYTES_MAX {
             return Err(Failure::usage(
-                "the backup has too many files; make several, each with --bucket",
+                "the backup has too many files; use --bucket to split it into several backups",
             ));
         }
         let rest = json.trim_start_matches("{\n");
@@ -364,8 +365,8 @@ impl Since {
     pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
         let missing = |failure: Failure| {
             Failure::usage(format!(
-                "the backup in {} builds on an earlier one: {failure}. If that is elsewhere, \
-                 name it with --base",
+                "the backup in {} is incremental, and its base backup cannot be opened: \
+                 {failure}. If the base backup has moved, specify its location with --base",
                 folder.name()
             ))
         };
@@ -375,7 +376,8 @@ impl Since {
             return Ok((earlier, manifest));
         }
         Err(Failure::usage(format!(
-            "the backup in {} builds on another one than that in {}",
+            "the backup in {} is incremental, but the backup in {} is not its base; specify the \
+             correct one with --base",
             folder.name(),
             earlier.name()
         )))

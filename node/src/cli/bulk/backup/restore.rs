@@ -52,21 +52,22 @@ const LATER_EPOCHS: u64 = 256;
 /// Bring the buckets of a backup into this cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The directory of the backup, or its address in an object store.
+    /// The directory or object store URL of the backup.
     target: PathBuf,
     /// Restore only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
-    /// Restore a single bucket under this other name.
+    /// Restore a single bucket under a different name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Add only the keys that the cluster lacks, and leave existing keys unchanged.
+    /// Restore only the keys that are missing from the cluster, and leave existing keys unchanged.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Reset each key in the backup to its old values, unless a client writes it meanwhile; keep other keys.
+    /// Overwrite existing keys with their values from the backup, unless a client writes them
+    /// during the restore. Keys that are not in the backup are kept.
     #[arg(long)]
     replace: bool,
-    /// Change nothing, and tell what would be done.
+    /// Report what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -175,16 +176,21 @@ impl RestoreArgs {
     /// Returns advice on how to finish an incomplete restore.
     fn resume(&self) -> String {
         let option = if self.replace { "--replace" } else { "--merge" };
-        format!("repeat the restore with {option}. Until then, some keys may lack siblings")
+        format!(
+            "repeat the restore with {option}. Until it completes, some keys may have only some \
+             of their siblings"
+        )
     }
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
     async fn stuck(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
-        let advice = "repeat this command. Until then, some keys may lack siblings";
+        let advice = "repeat this command. Until it completes, some keys may have only some of \
+            their siblings";
         let mut failure = stuck_on_full_disks(client, tally, advice).await;
         let done = tally.done_count();
-        failure.message = format!("{failure}; {done} of {keys} keys were done before");
+        failure.message =
+            format!("{failure}; {done} of {keys} keys were processed before the restore stopped");
         failure
     }
 
@@ -207,7 +213,7 @@ impl RestoreArgs {
         let parts: Vec<&BucketBackup> = parts.iter().filter(wanted).collect();
         if self.name.is_some() && parts.len() != 1 {
             let message = format!(
-                "--as is for one bucket, not {}; --bucket chooses it",
+                "--as requires exactly one bucket, but {} are selected; choose one with --bucket",
                 parts.len()
             );
             return Err(Failure::usage(message));
@@ -224,11 +230,13 @@ impl RestoreArgs {
                 self.check(client, chain, part, bucket).await?;
             } else if let Some(instead) = &replicas.instead {
                 note(&format!(
-                    "bucket {name} gets {instead}; for other replicas, create it first"
+                    "bucket {name} will use {instead}; to replicate it differently, create the \
+                     bucket before restoring"
                 ));
             } else if part.settings.n < REPLICAS && replicas.placement.is_none() {
                 note(&format!(
-                    "bucket {name} gets only n={}, as in the backup; for more replicas, create it first",
+                    "bucket {name} will have a replication factor of only n={}, as in the backup; \
+                     for more replicas, create the bucket before restoring",
                     part.settings.n
                 ));
             }
@@ -253,14 +261,15 @@ impl RestoreArgs {
         let mode = &bucket.mode;
         if part.settings.mode != *mode {
             return Err(Failure::usage(format!(
-                "bucket {name} has mode {mode}, and its backup has {}; --as restores it under \
-                 another name",
+                "bucket {name} has mode {mode}, but its backup has mode {}; use --as to restore \
+                 it under another name",
                 part.settings.mode
             )));
         }
         if part.settings.sorted != bucket.sorted {
             return Err(Failure::usage(format!(
-                "only one of bucket {name} and its backup is sorted; --as restores it under another name"
+                "bucket {name} and its backup must be both sorted or both unsorted; use --as to \
+                 restore it under another name"
             )));
         }
         if self.merge || self.replace {
@@ -274,16 +283,17 @@ impl RestoreArgs {
             key?;
             if self.dry_run {
                 note(&format!(
-                    "bucket {name} has keys, so the restore needs --merge or --replace"
+                    "bucket {name} already has keys, so the restore needs --merge or --replace"
                 ));
                 return Ok(());
             }
             return Err(Failure::new(
                 ErrorCode::Conflict,
                 format!(
-                    "bucket {name} has keys; nothing was restored. --merge adds those that are \
-                     missing, also after an interrupted restore; --replace gives all keys of the \
-                     backup their old values; --dry-run counts them"
+                    "bucket {name} already has keys; nothing was restored. Use --merge to add \
+                     only the missing keys (this also completes an interrupted restore), \
+                     --replace to overwrite keys with their values from the backup, or --dry-run \
+                     to count the differences"
                 ),
             ));
         }
@@ -327,7 +337,7 @@ impl RestoreArgs {
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
                 note(&format!(
-                    "bucket {DEFAULT_BUCKET} gets the settings of the backup"
+                    "applying the settings from the backup to bucket {DEFAULT_BUCKET}"
                 ));
                 let changes = BucketOptions {
                     n: None,
@@ -480,7 +490,10 @@ impl RestoreArgs {
                     counts.added, counts.replaced, counts.same, counts.kept
                 ));
                 if counts.expired != 0 {
-                    lines.push(format!("{name}: {} keys have expired since", counts.expired));
+                    lines.push(format!(
+                        "{name}: {} keys have expired since the backup was taken",
+                        counts.expired
+                    ));
                 }
                 let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
@@ -492,7 +505,7 @@ impl RestoreArgs {
                 }
             }
             if failed != 0 && !self.dry_run {
-                lines.push(format!("Remove the cause; then {}", self.resume()));
+                lines.push(format!("Fix the errors above, then {}", self.resume()));
             }
             lines.extend(sum.lines());
             if exit == 0 && !self.dry_run {
@@ -599,7 +612,7 @@ impl Replicas {
                 Some(rule) if rule == wanted => (Some(rule), None),
                 Some(rule) => (
                     Some(rule),
-                    Some(format!("the backup's was {}", wanted.counts)),
+                    Some(format!("the backup used {}", wanted.counts)),
                 ),
                 None => (
                     default,
@@ -699,7 +712,8 @@ async fn raise(
         .map_err(|error| {
             let mut failure = Failure::from(error);
             failure.message = format!(
-                "bucket {name} was not restored, because its versions cannot be raised: {failure}"
+                "bucket {name} was not restored, because its version numbers could not be \
+                 advanced past those in the backup: {failure}"
             );
             failure
         })

@@ -89,19 +89,19 @@ impl BackupTotals {
         if self.damaged.len() > KEYS_SHOWN {
             let more = self.damaged.len() - KEYS_SHOWN;
             lines.push(format!(
-                "{more} more keys are damaged; --output json names them"
+                "{more} more keys are damaged; use --output json to list them"
             ));
         }
         if self.unlisted != 0 {
             lines.push(format!(
-                "{} further keys are damaged, too many to name",
+                "{} further keys are damaged, too many to list",
                 self.unlisted
             ));
         }
         if self.unnamed != 0 {
             lines.push(format!(
-                "{} more keys are damaged; their names, too. If an earlier backup has them, a restore \
-                 gives them those older values",
+                "{} more keys are damaged, and their names are unreadable. If a base backup \
+                 contains these keys, a restore uses the older values from there",
                 self.unnamed
             ));
         }

@@ -21,8 +21,8 @@ pub(super) fn count_in(value: &Bytes, key_fields: &[String]) -> Result<Bytes, St
         [Value::String(text)] => Ok(text.clone().into()),
         [other] => Ok(other.to_string().into()),
         _ => Err(format!(
-            "a counter needs exactly one column beside its key, with the count; the line has {:?}, and \
-             was not imported",
+            "a counter needs exactly one column besides its key, containing the count; this line \
+             has {:?} and was not imported",
             fields.keys().collect::<Vec<_>>()
         )),
     }

@@ -31,10 +31,12 @@ impl Omission {
         let (reason, text) = match self {
             Self::Key(Obstacle::Stream) => ("stream", "streams"),
             Self::Key(Obstacle::Array) => ("array", "arrays"),
-            Self::Key(Obstacle::Module) => ("module", "keys with the type of a module"),
+            Self::Key(Obstacle::Module) => {
+                ("module", "keys whose type is defined by a Redis module")
+            }
             Self::Key(Obstacle::FieldExpiry) => (
                 "field_expiry",
-                "hashes whose fields expire, which need a sorted bucket",
+                "hashes with per-field expiry, which need a sorted bucket",
             ),
             Self::Key(Obstacle::Ordered) => (
                 "ordered",
@@ -47,11 +49,11 @@ impl Omission {
             }
             Self::Key(Obstacle::Expired) => ("expired", "keys that have expired"),
             Self::Key(Obstacle::Database(number)) => {
-                let text = format!("keys of database {number}, which --db {number} imports");
+                let text = format!("keys of database {number} (import them with --db {number})");
                 return ("other_database", text);
             }
-            Self::Functions => ("functions", "libraries of functions"),
-            Self::ModuleData => ("module_data", "data of modules beside the keys"),
+            Self::Functions => ("functions", "function libraries"),
+            Self::ModuleData => ("module_data", "auxiliary data of Redis modules"),
         };
         (reason, text.to_owned())
     }
@@ -61,11 +63,14 @@ fn too_large(bucket: &BucketInfo) -> String {
     let most = bucket.value_bytes_max as usize;
     let mut text = format!("values of more than {most} bytes");
     if most < VALUE_BYTES_MAX {
-        text += " (`quorate bucket set --value-bytes-max 4MiB` allows more)";
+        text += " (raise the limit with `quorate bucket set --value-bytes-max 4MiB`)";
     }
     if bucket.sorted {
         let most = SORT_BYTES_MAX - 1;
-        text = format!("{text}, or members of more than {most}; the rest of such a key has moved");
+        text = format!(
+            "{text}, or members of more than {most} bytes; the other members of these keys were \
+             imported"
+        );
     }
     text
 }

@@ -49,7 +49,7 @@ pub(crate) enum LineFormat {
     Jsonl,
     /// Key, tab, value.
     Tsv,
-    /// Columns with names.
+    /// Comma-separated values with a header line.
     Csv,
 }
 
@@ -71,11 +71,11 @@ impl LineFormat {
         } else if first.is_some_and(|line| line.contains(&b'\t')) {
             Ok(Self::Tsv)
         } else if begin.starts_with(b"[") {
-            let message = "a JSON array is not read: each object needs a line of its own, which \
-                           `jq -c '.[]'` gives them";
+            let message = "a JSON array cannot be imported; convert it to one object per line \
+                with `jq -c '.[]'`";
             Err(Failure::usage(message))
         } else {
-            let message = "the first line does not show the format; --format says it";
+            let message = "cannot detect the format from the first line; specify it with --format";
             Err(Failure::usage(message))
         }
     }
@@ -340,7 +340,7 @@ impl LineReader {
         let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
         if !newline && lines.next().is_some_and(is_line) && lines.next().is_some_and(is_line) {
             return Err(Failure::usage(
-                "the lines of the input end with CR alone, which is not read; nothing was \
+                "the input has lines that end with CR alone, which is not supported; nothing was \
                  imported. To convert it: tr '\\r' '\\n' < FILE",
             ));
         }
@@ -359,8 +359,8 @@ impl LineReader {
             }
             (LineFormat::Jsonl, None) => {
                 let record = BulkRecord::parse(&line);
-                let advice = "this is no line of an export; for other JSON, --key names the field \
-                              that contains the key";
+                let advice = "the line is not in the format of `quorate export`; for other JSON, \
+                    use --key to select the field that contains the key";
                 let record = record.map_err(|error| format!("{advice}: {error}"))?;
                 return Ok(ImportLine::of_record(number, record));
             }
@@ -402,21 +402,22 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
         pointer_to(field)
     };
     let value = json::field(line, &pointer);
-    let value = value.map_err(|error| format!("this is no JSON object: {error}"))?;
+    let value = value.map_err(|error| format!("the line is not a JSON object: {error}"))?;
     let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
     match value.get().as_bytes() {
         [b'"', ..] => match serde_json::from_str::<String>(value.get()) {
             Ok(text) if text.is_empty() => Err(format!("field {field:?} is empty")),
             Ok(text) => Ok(text.into()),
-            Err(error) => Err(format!("field {field:?} is no text: {error}")),
+            Err(error) => Err(format!("field {field:?} is not a valid string: {error}")),
         },
         // Keep the digits as written: as floating-point numbers, two long ids could become the
         // same key.
         digits @ [b'-' | b'0'..=b'9', ..] => Ok(Bytes::copy_from_slice(digits)),
         [b'{', ..] => Err(format!(
-            "field {field:?} is an object; a JSON pointer names a field in it: {pointer}/NAME"
+            "field {field:?} is an object; select one of its fields with a JSON pointer: \
+             {pointer}/NAME"
         )),
-        _ => Err(format!("field {field:?} is neither text nor a number")),
+        _ => Err(format!("field {field:?} must be a string or a number")),
     }
 }
 
@@ -455,7 +456,8 @@ fn check_distinct(names: &csv::StringRecord) -> Result<(), Failure> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(*name)) {
         Some(name) => Err(Failure::usage(format!(
-            "the first line names column {name:?} twice; nothing was imported. Rename one of them"
+            "the header contains column {name:?} twice; nothing was imported. Rename one of the \
+             columns"
         ))),
         None => Ok(()),
     }
@@ -479,13 +481,13 @@ fn text_row(
 ) -> Result<csv::StringRecord, String> {
     if cells.len() > names.len() {
         return Err(format!(
-            "the row has {} columns, and the first line names only {}",
+            "the row has {} columns, but the header has only {}",
             cells.len(),
             names.len()
         ));
     }
     let texts: Result<_, _> = cells.iter().map(str::from_utf8).collect();
-    texts.map_err(|error| format!("the row is not text: {error}"))
+    texts.map_err(|error| format!("the row is not valid UTF-8: {error}"))
 }
 
 /// Returns the key and the sort key in these columns of a row.
@@ -518,8 +520,9 @@ fn object(
     for (at, name) in names.iter().enumerate() {
         let cell = row.get(at).unwrap_or_default();
         let value = if numbers.contains(&at) {
-            number(cell.trim())
-                .ok_or_else(|| format!("column {name:?} has {cell:?}, which is no number"))?
+            number(cell.trim()).ok_or_else(|| {
+                format!("column {name:?} contains {cell:?}, which is not a number")
+            })?
         } else {
             json!(cell).to_string()
         };
@@ -545,8 +548,8 @@ fn number(cell: &str) -> Option<String> {
 
 fn utf16() -> Failure {
     Failure::usage(
-        "the input is UTF-16, which is not read; nothing was imported. To convert it: iconv -f \
-         UTF-16 -t UTF-8 FILE",
+        "the input is UTF-16, which is not supported; nothing was imported. To convert it: iconv \
+         -f UTF-16 -t UTF-8 FILE",
     )
 }
 

@@ -89,11 +89,12 @@ impl SnapshotFile {
         })?;
         if reader.is_of_one_shard() {
             note(
-                "the snapshot is of one shard of a Redis Cluster; import those of the other primaries too",
+                "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
+                 the other primaries too",
             );
         }
         if !reader.is_verified() {
-            note("the snapshot has no checksum, so damage within a value would go unnoticed");
+            note("the snapshot has no checksum, so corrupt values cannot be detected");
         }
         Ok(())
     }
@@ -169,7 +170,7 @@ fn line(number: u64, record: SnapshotRecord) -> ImportLine {
 }
 
 fn unreadable(error: SnapshotError) -> Failure {
-    Failure::usage(format!("the snapshot of Redis cannot be read: {error}"))
+    Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
 }
 
 /// Starts work that blocks. Unlike a blocking task, a thread does not delay the end of the program.
@@ -179,7 +180,8 @@ pub(super) fn in_thread<T: Send + 'static>(
     let (sender, result) = oneshot::channel();
     std::thread::spawn(move || drop(sender.send(work())));
     async {
-        let stopped = |_| Failure::new(ErrorCode::Internal, "reading the input has stopped");
+        let stopped =
+            |_| Failure::new(ErrorCode::Internal, "the input reader stopped unexpectedly");
         result.await.map_err(stopped)
     }
 }

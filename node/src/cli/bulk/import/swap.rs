@@ -118,7 +118,11 @@ impl SwapRun<'_> {
         let exit = exit_code(signal);
         let outcome = match load {
             Some(load) => self.give_up(load, exit).await,
-            None => "nothing was swapped; `bucket show` tells whether a load is open".to_owned(),
+            None => {
+                "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
+                 progress"
+                    .to_owned()
+            }
         };
         note(&format!("interrupted; {outcome}"));
         exit
@@ -178,11 +182,14 @@ impl SwapRun<'_> {
         }
         if report.json["imported"] == 0 || report.json["imported"] == report.json["expired"] {
             return Err(Failure::usage(
-                "the input is empty or has all expired, as that of a failed job would be",
+                "the input is empty or contains only expired keys, so a swap would empty the \
+                 bucket; check the job that produced it",
             ));
         }
         if self.file_version() != version {
-            return Err(Failure::usage("the file has changed while it was read"));
+            return Err(Failure::usage(
+                "the file has changed during the import; try again when it is complete",
+            ));
         }
         let swapped = self.insist(|| admin.swap(&self.args.bucket, load)).await?;
         Ok((report, Some(swapped)))
@@ -242,21 +249,23 @@ impl SwapRun<'_> {
         }
         let Ok(info) = admin.bucket(bucket).await else {
             return format!(
-                "`{program} bucket show {bucket}` tells whether the load is still open"
+                "run `{program} bucket show {bucket}` to check whether the bulk load is still in \
+                 progress"
             );
         };
         if info
             .id
             .is_some_and(|id| contents_name(bucket, id) == load.contents)
         {
-            format!("{bucket} has the contents of the file all the same")
+            format!("the swap completed anyway: {bucket} now has the contents of the file")
         } else if info
             .open_load()
             .is_some_and(|open| open.ticket == load.ticket)
         {
             format!(
-                "{bucket} is not swapped yet, and takes no writes for up to {LEASE_MINUTES} minutes. The \
-                 same command goes on with the load; `{program} bucket cancel-load {bucket}` ends it"
+                "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \
+                 minutes. Run the same command to resume the load, or `{program} bucket \
+                 cancel-load {bucket}` to cancel it"
             )
         } else {
             format!("nothing was swapped: this command has not changed {bucket}")
@@ -268,13 +277,14 @@ fn add_kept(report: &mut ImportReport, info: &BucketInfo) {
     let (name, program) = (&info.name, program());
     report.json["kept"] = serde_json::to_value(info.kept()).unwrap_or(Value::Null);
     report.text.push(format!(
-        "swapped {name}; `{program} bucket rollback {name}` goes back"
+        "swapped {name}; to undo this, run `{program} bucket rollback {name}`"
     ));
     for kept in info.kept().iter().filter(|kept| kept.may_have_late_writes) {
         let contents = &kept.contents;
         note(&format!(
-            "a node that was out of reach may have acknowledged late writes to the old contents. `{program} \
-             export {contents}` shows them, until `{program} bucket free {contents}`"
+            "a node was unreachable during the swap and may have acknowledged late writes to the \
+             bucket's old version. That version is retained: inspect it with `{program} export \
+             {contents}`, then delete it with `{program} bucket free {contents}`"
         ));
     }
 }

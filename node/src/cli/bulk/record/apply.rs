@@ -74,8 +74,9 @@ impl RestoreStart {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
                 return Ok(Self { ms, at });
             } else {
-                let message = "the cluster does not know its time yet; nothing was written. A \
-                    majority of the nodes must be up: see quorate cluster status, then try again";
+                let message = "the nodes have not synchronized with cluster time yet; nothing was \
+                    written. A majority of the nodes must be up: check quorate cluster status, \
+                    then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
                 attempts.pause(failure).await?;
                 // A status request makes the node compare clocks with all members, so the next
@@ -157,14 +158,15 @@ impl RecordWriter {
     ) -> Result<RecordResult, Failure> {
         if record.siblings.len() > 1 && self.bucket.mode != Mode::Siblings {
             return Err(Failure::usage(format!(
-                "there are {} siblings, and a key of bucket {} has one value",
+                "the record has {} siblings, but bucket {} stores only one value per key",
                 record.siblings.len(),
                 self.bucket.name
             )));
         }
         if record.has_conflicts() && self.bucket.mode != Mode::Document {
             return Err(Failure::usage(
-                "the document has conflicts, which only mode document keeps; the key was not changed",
+                "the document has conflicts, which only a bucket in document mode can store; the \
+                 key was not changed",
             ));
         }
         let expires = record
@@ -397,7 +399,7 @@ pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
     number.ok_or_else(|| {
         ErrorBody::new(
             ErrorCode::InvalidArgument,
-            "the value of a counter is a 64-bit integer",
+            "the value of a counter must be a 64-bit integer",
         )
     })
 }
@@ -423,9 +425,14 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(
     let fits = |max: &u32| count <= *max as usize && bytes <= limits.siblings_bytes(*max);
     // A bulk load writes to hidden contents, which take their settings from the bucket.
     let name = split_contents_name(&bucket.name).map_or(bucket.name.as_str(), |(name, _)| name);
-    let needs = |option| format!("it needs: quorate bucket set {name} --{option}");
+    let needs = |option| {
+        format!(
+            "it exceeds a limit of the bucket. To raise the limit, run: quorate bucket set {name} \
+             --{option}"
+        )
+    };
     let (code, why) = if largest > VALUE_BYTES_MAX {
-        let why = format!("no bucket takes a value of {largest} bytes");
+        let why = format!("a value of {largest} bytes exceeds the maximum for any bucket");
         (ErrorCode::InvalidArgument, why)
     } else if largest > bucket.value_bytes_max as usize {
         let option = format!("value-bytes-max {largest}");
@@ -436,7 +443,9 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(
         let option = format!("siblings-max {max}");
         (ErrorCode::TooManySiblings, needs(option))
     } else {
-        let why = format!("no bucket takes {count} siblings of {bytes} bytes together");
+        let why = format!(
+            "{count} siblings with a total of {bytes} bytes exceed the maximum for any bucket"
+        );
         (ErrorCode::TooManySiblings, why)
     };
     Err(Failure::new(

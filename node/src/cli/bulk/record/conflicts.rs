@@ -17,8 +17,8 @@ pub(crate) fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, Error
             || values.iter().any(|value| value.starts_with(b"{"))
         {
             let message = format!(
-                "the conflicts of {pointer:?} need the JSON pointer of a field, and values that are no \
-                 objects; nothing was applied"
+                "invalid conflicts entry {pointer:?}: its name must be a JSON pointer to a field, \
+                 and its values must not be objects; nothing was applied"
             );
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
         }

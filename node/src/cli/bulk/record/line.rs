@@ -170,7 +170,9 @@ impl BulkRecord {
             return Err("the key is empty".to_owned());
         }
         if !parsed.conflicts.is_empty() && parsed.siblings.len() != 1 {
-            return Err("a record with conflicts has one sibling, the document".to_owned());
+            return Err(
+                "a record with conflicts must have exactly one sibling, the document".to_owned(),
+            );
         }
         let conflicts = parsed.conflicts.iter().map(|(pointer, values)| {
             let texts = values
@@ -230,9 +232,9 @@ fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<By
             Ok(bytes) => Ok(bytes.into()),
             Err(error) => Err(format!("{field}_base64: {error}")),
         },
-        (Some(_), Some(_)) | (None, None) => {
-            Err(format!("a record has either {field} or {field}_base64"))
-        }
+        (Some(_), Some(_)) | (None, None) => Err(format!(
+            "a record must have exactly one of {field} and {field}_base64"
+        )),
     }
 }
 

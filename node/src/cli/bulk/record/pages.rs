@@ -325,7 +325,8 @@ pub(crate) async fn still_exists(client: &Client, bucket: &BucketInfo) -> Result
         return Ok(());
     }
     let message = format!(
-        "bucket {} was swapped, or dropped and created again meanwhile; repeat the command",
+        "bucket {} was swapped, or dropped and recreated, while it was being read; repeat the \
+         command",
         bucket.name
     );
     Err(Failure::new(ErrorCode::UnknownBucket, message))

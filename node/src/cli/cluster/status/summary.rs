@@ -101,7 +101,7 @@ pub(super) fn without_repeats(lines: Vec<(&str, String)>) -> Vec<String> {
     }
     let lines = kinds.into_iter().map(|(_, line, nodes)| match &nodes[1..] {
         [] => line,
-        others => format!("{line}\n  likewise {}", abridged(others, NAMES_MAX)),
+        others => format!("{line}\n  also affects {}", abridged(others, NAMES_MAX)),
     });
     lines.collect()
 }

@@ -86,8 +86,8 @@ impl DevShape {
         ] {
             if given.is_some_and(|given| usize::from(given) != is) {
                 return Err(Failure::usage(format!(
-                    "this directory's cluster was made with {flag} {is}: leave {flag} out, use \
-                     another --dir, or begin anew with --fresh"
+                    "the cluster in this directory was created with {flag} {is}: omit {flag}, use \
+                     another --dir, or delete its data and start again with --fresh"
                 )));
             }
         }
@@ -106,16 +106,17 @@ impl DevShape {
         ] {
             if differs {
                 return Err(Failure::usage(format!(
-                    "this directory's cluster was not made with that {flag}: leave {flag} out, use another \
-                     --dir, or begin anew with --fresh"
+                    "the cluster in this directory was not created with that {flag}: omit {flag}, \
+                     use another --dir, or delete its data and start again with --fresh"
                 )));
             }
         }
         let is = &first.redis_multi;
         if self.redis_multi.as_ref().is_some_and(|given| given != is) {
             return Err(Failure::usage(format!(
-                "this directory's cluster has redis_multi = \"{is}\": change that in each node.toml, use \
-                 another --dir, or begin anew with --fresh"
+                "the cluster in this directory has redis_multi = \"{is}\": change the setting in \
+                 each node.toml, use another --dir, or delete its data and start again with \
+                 --fresh"
             )));
         }
         Ok(())
@@ -175,7 +176,12 @@ impl DevShape {
     fn ports(&self, number: u16) -> Result<NodePorts, Failure> {
         let port = |base: u16| {
             let port = base.checked_add(number - 1);
-            let message = || format!("there are not {number} ports from {base} on");
+            let message = || {
+                format!(
+                    "{number} ports starting at {base} would exceed port 65535; choose a lower \
+                     base port"
+                )
+            };
             port.ok_or_else(|| Failure::usage(message()))
         };
         let base = self.base_port.unwrap_or(7400);
@@ -256,7 +262,7 @@ impl DevDirectory {
         let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
         if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK) {
             let message = format!(
-                "{} is no dev cluster and not empty ({} is there): use another --dir",
+                "{} is not a dev cluster and is not empty (it contains {}): use another --dir",
                 dir.display(),
                 entry.file_name().display()
             );
@@ -264,7 +270,7 @@ impl DevDirectory {
         }
         if shape.nodes() > NODES_MAX {
             return Err(Failure::usage(format!(
-                "a dev cluster begins with at most {NODES_MAX} nodes"
+                "a dev cluster can be created with at most {NODES_MAX} nodes"
             )));
         }
         shape.ports(shape.nodes())?;

@@ -76,8 +76,8 @@ impl DevNetwork {
         let mut network = Self::of(dir)?;
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
-                "nothing was cut, because {} would ignore it: add dev_cut_file = \"../{FILE}\" at \
-                 the top of its node.toml, and restart it",
+                "nothing was cut, because {} is not configured for simulated network partitions: \
+                 add dev_cut_file = \"../{FILE}\" at the top of its node.toml, and restart it",
                 node.name
             )));
         }
@@ -87,7 +87,8 @@ impl DevNetwork {
             .map(address)
             .collect::<Result<_, Failure>>()?;
         if network.nodes.iter().all(|node| named.contains(&node.quic)) {
-            let message = "these are all nodes, so nothing was cut: name those of one side only";
+            let message = "you selected all nodes, so nothing was cut: list only the nodes on one \
+                side of the network partition";
             return Err(Failure::usage(message));
         }
         let halves = network.sides.iter().flat_map(|side| {

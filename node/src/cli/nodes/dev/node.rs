@@ -43,7 +43,7 @@ pub(super) fn number(text: &str) -> Result<u16, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
     digits
         .parse()
-        .map_err(|_| format!("{text:?} is no node: n1, n2, ..."))
+        .map_err(|_| format!("{text:?} is not a valid node name; expected n1, n2, ..."))
 }
 
 /// Returns each site with its nodes, in the order of their numbers.
@@ -100,7 +100,8 @@ impl DevNode {
         let there = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         if !(1..=there).contains(&number) {
             let dir = dir.display();
-            let message = format!("there is no node {number} in {dir}: it has 1 to {there}");
+            let message =
+                format!("there is no node {number} in {dir}: its nodes are numbered 1 to {there}");
             return Err(Failure::usage(message));
         }
         Self::find(dir, number)
@@ -207,8 +208,8 @@ impl DevNode {
                 return Err(Failure::new(
                     ErrorCode::Internal,
                     format!(
-                        "port {port}, for {what} of {}, cannot be used: {error}. Stop what listens \
-                         on it, or choose others with {flag}",
+                        "port {port}, for {what} of {}, cannot be used: {error}. Stop the process \
+                         that is listening on it, or choose other ports with {flag}",
                         self.name
                     ),
                 ));
@@ -278,7 +279,7 @@ impl DevNode {
         let newest = last.clone().next().unwrap_or_default();
         let why = last.find_map(|line| line.strip_prefix("error: "));
         let message = format!(
-            "{} has ended: {} (all of it in {})",
+            "{} has exited: {} (see the full log in {})",
             self.name,
             why.unwrap_or(newest),
             self.log()
@@ -385,6 +386,6 @@ fn signal(pid: u32, name: &str) -> Result<(), Failure> {
     ) {
         return Ok(());
     }
-    let message = format!("no signal {name} to process {pid}");
+    let message = format!("cannot send signal {name} to process {pid}");
     Err(Failure::new(ErrorCode::Internal, message))
 }

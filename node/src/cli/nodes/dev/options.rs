@@ -31,10 +31,10 @@ pub(super) enum DevCommand {
     /// Stop all nodes.
     #[command(after_help = examples(&["dev stop"]))]
     Stop,
-    /// Start one more node, which joins the cluster and waits to enter its ring.
+    /// Start one more node. It joins the cluster, but owns no data until you add it to the ring.
     #[command(after_help = examples(&["dev add", "dev add --site us"]))]
     Add {
-        /// The node's site, which may be a new one: that of n1 if not given.
+        /// The node's site, which may be a new one. Defaults to the site of n1.
         #[arg(long)]
         site: Option<String>,
     },
@@ -48,12 +48,14 @@ pub(super) enum DevCommand {
         #[arg(value_name = "NODE", value_parser = node::number)]
         number: u16,
     },
-    /// Cut the network between some nodes and all others. Clients still reach both sides.
+    /// Simulate a network partition between some nodes and the rest. Clients still reach both
+    /// sides.
     ///
-    /// Packets vanish in both directions until `dev heal`, also if nodes restart. Cuts add up.
+    /// Packets are dropped in both directions until you run `dev heal`, even if nodes restart. A
+    /// new cut is added to the existing ones.
     #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2", "dev cut --site us"]))]
     Cut {
-        /// The nodes of one side: n3, or n1,n2.
+        /// The nodes to isolate from the rest, for example n3 or n1,n2.
         #[arg(
             value_name = "NODES",
             required_unless_present = "site",
@@ -61,11 +63,11 @@ pub(super) enum DevCommand {
             value_parser = node::number
         )]
         numbers: Vec<u16>,
-        /// Take all nodes of this site as one side.
+        /// Isolate this site from the other sites.
         #[arg(long, conflicts_with = "numbers")]
         site: Option<String>,
     },
-    /// End all cuts of the network.
+    /// Heal all simulated network partitions.
     #[command(after_help = examples(&["dev heal"]))]
     Heal,
 }
@@ -76,10 +78,10 @@ pub(crate) struct DevShape {
     /// How many nodes: 3 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(super) nodes: Option<u16>,
-    /// Several sites, and how many nodes each has, such as eu=3,us=3.
+    /// Create several sites (data centres) with these numbers of nodes, such as eu=3,us=3.
     #[arg(long, conflicts_with = "nodes", value_name = "SITE=N[,SITE=N]")]
     pub(super) sites: Option<SiteCounts>,
-    /// How long a packet takes from one site to another, such as 40ms.
+    /// Simulated one-way latency between sites, such as 40ms.
     #[arg(long, value_parser = parse_duration)]
     pub(super) delay: Option<Duration>,
     /// QUIC port of the first node: 7400 if not given.
@@ -94,10 +96,11 @@ pub(crate) struct DevShape {
     /// How many zones the nodes are spread over: 1 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(super) zones: Option<u16>,
-    /// What `MULTI` does with several keys: refuse it, or run it in order but not atomically.
+    /// How to handle a Redis `MULTI` block with several keys: reject it, or run its commands in
+    /// order but not atomically.
     #[arg(long, value_parser = ["refuse", "in-order"])]
     pub(super) redis_multi: Option<String>,
-    /// Web pages that may use the nodes from a browser (CORS), such as `http://localhost:5173`.
+    /// Origins that may access the nodes from a browser (CORS), such as `http://localhost:5173`.
     #[arg(long, value_name = "ORIGIN[,ORIGIN]", value_delimiter = ',', value_parser = parse_origin)]
     pub(super) http_origins: Option<Vec<String>>,
 }

@@ -18,7 +18,7 @@ const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
 /// Error: the acceptor's stored Paxos state is damaged, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("what this node has promised for the next ring is damaged")]
+#[error("this node's stored Paxos state for the next ring is corrupt")]
 pub(crate) struct BadAcceptor;
 
 /// One voter's state for one epoch.

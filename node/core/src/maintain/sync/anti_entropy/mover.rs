@@ -227,7 +227,7 @@ impl Mover {
                 tally.behind = tally.behind.saturating_sub(stored);
                 Ok(())
             }
-            _ => Err("an answer of the wrong kind"),
+            _ => Err("unexpected response type"),
         }
     }
 

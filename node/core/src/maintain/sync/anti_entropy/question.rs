@@ -64,7 +64,7 @@ impl Question {
     ) -> Result<(), &'static str> {
         if self.until <= cx.now.mono {
             if self.tries == TRIES_MAX {
-                return Err("no answer");
+                return Err("no response");
             }
             self.send(cx, tally);
         }

@@ -290,20 +290,22 @@ impl Session {
             return SessionStatus::Going;
         }
         if self.mover.has_refusals() {
-            return SessionStatus::Failed("some records were refused");
+            return SessionStatus::Failed("some records were rejected");
         }
         self.tally.passes += 1;
         if !self.needs_another_pass || self.tally.passes >= PASSES_MAX {
             if self.blind_in_pass {
-                return SessionStatus::Failed("a part of a store cannot be listed");
+                return SessionStatus::Failed("part of a replica's store cannot be scanned");
             }
             if !self.recomputed.is_empty() {
-                return SessionStatus::Failed("the sums of a large collection are computed again");
+                return SessionStatus::Failed(
+                    "the hashes of a large collection are being recomputed",
+                );
             }
             if self.has_skipped {
                 cx.out.event(Event::Reached(Mark::LeafBacksOff));
                 return SessionStatus::Failed(
-                    "a large collection differs, and was compared a moment ago",
+                    "a large collection differs, but was skipped because it was compared recently",
                 );
             }
             return SessionStatus::Agreed;
@@ -452,7 +454,7 @@ impl Session {
         let phase = std::mem::replace(&mut self.phase, SessionPhase::Compare);
         let (SessionPhase::Chunks { mut after, own }, Some(batch)) = (phase, &mut self.batch)
         else {
-            return SessionStatus::Failed("an answer of the wrong kind");
+            return SessionStatus::Failed("unexpected response type");
         };
         // Each range costs a round trip. So one range covers the differing chunks that lie close together.
         let mut joins_before = 0;
@@ -576,11 +578,11 @@ impl Session {
             TreeMessage::Sums { readiness, .. } => SessionStatus::Failed(match readiness {
                 TreeReadiness::OtherRing => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
-                    "the peer is still loading or building its tree"
+                    "the peer is still loading or building its Merkle tree"
                 }
             }),
             TreeMessage::Leaves { entries, more, .. } if more && entries.is_empty() => {
-                SessionStatus::Failed("the peer cannot list")
+                SessionStatus::Failed("the peer cannot scan its records")
             }
             TreeMessage::Leaves {
                 entries,
@@ -606,7 +608,7 @@ impl Session {
             | TreeMessage::Push { .. }
             | TreeMessage::AskRoots(_)
             | TreeMessage::Agreed { .. }
-            | TreeMessage::Roots(_) => SessionStatus::Failed("an answer of the wrong kind"),
+            | TreeMessage::Roots(_) => SessionStatus::Failed("unexpected response type"),
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) const BUCKET: BucketRules = BucketRules {
     numbers_versions: false,
     takes_renewals: false,
     takes_blind_deletes: false,
-    takes_indexes: Err("a bucket of counters has no indexes"),
+    takes_indexes: Err("a counter bucket cannot have indexes"),
 };
 
 pub(super) const INCREMENT: WriteRules = WriteRules {
@@ -75,14 +75,14 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effe
             if request.value.is_some() {
                 return Err(bucket_error(
                     bucket,
-                    "has counters: increment them, or delete them",
+                    "has counters, which can only be incremented or deleted",
                 ));
             }
             Ok(Effect::DeleteCounter)
         }
         Update::Renew => Err(bucket_error(
             bucket,
-            "has counters, which only an increment renews",
+            "has counters, whose ttl is renewed only by an increment",
         )),
         other => Err(unsupported_update(bucket, other)),
     }
@@ -97,7 +97,10 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
         return Err(bucket_error(bucket, why));
     }
     if request.condition == Condition::IfMatch {
-        return Err(bucket_error(bucket, "has counters, which know no if-match"));
+        return Err(bucket_error(
+            bucket,
+            "has counters, which do not support if-match",
+        ));
     }
     Ok(())
 }

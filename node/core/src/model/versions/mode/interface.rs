@@ -293,13 +293,15 @@ pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
 /// Returns the error for an update that only other modes take.
 pub(super) fn unsupported_update(bucket: &BucketInfo, update: Update) -> ErrorBody {
     let why = match update {
-        Update::Append | Update::Read | Update::Expire => "is not strong: it knows no append",
-        Update::Increment => {
-            "is not strong and has no counters: an increment needs the mode counter or strong"
+        Update::Append | Update::Read | Update::Expire => {
+            "is not strong, so it does not support append"
         }
-        Update::Patch => "takes no patches: a patch needs the mode document or strong",
-        Update::Add => "has no sets: create a sorted bucket with the mode siblings for them",
-        Update::Set | Update::Renew => "has a mode that does not take this write",
+        Update::Increment => {
+            "does not support increments: an increment needs the mode counter or strong"
+        }
+        Update::Patch => "does not support patches: a patch needs the mode document or strong",
+        Update::Add => "does not support sets: use a sorted bucket with the mode siblings",
+        Update::Set | Update::Renew => "has a mode that does not support this kind of write",
     };
     bucket_error(bucket, why)
 }
@@ -311,7 +313,7 @@ pub(super) fn parse_amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
         .as_deref()
         .and_then(|value| str::from_utf8(value).ok());
     let amount = text.and_then(|text| text.parse().ok());
-    amount.ok_or_else(|| invalid("increment needs an integer of 64 bits"))
+    amount.ok_or_else(|| invalid("increment needs a 64-bit integer"))
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> ErrorBody {

@@ -52,7 +52,7 @@ fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBo
         Update::Set | Update::Add => Ok(Effect::Overwrite),
         Update::Renew => Err(bucket_error(
             bucket,
-            "keeps the last write, and knows no renewals: put the value again with a ttl",
+            "is last-write-wins and does not support ttl renewals: put the value again with a ttl",
         )),
         other => Err(unsupported_update(bucket, other)),
     }

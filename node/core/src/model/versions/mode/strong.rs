@@ -59,7 +59,7 @@ pub(crate) fn update_of_request(
             let (size, size_max) = (patch.len(), bucket.value_bytes_max as usize);
             if size > size_max {
                 let why =
-                    format!("takes at most {size_max} bytes, not {size}; nothing was applied");
+                    format!("accepts at most {size_max} bytes, not {size}; nothing was applied");
                 return Err(bucket_error(bucket, &why));
             }
             apply::Update::Patch(Arc::new(json::parse(&patch)?))
@@ -98,7 +98,7 @@ pub(crate) fn condition_of_request(
         (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::New,
         (Condition::None | Condition::IfMatch, Some(version), None)
         | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
-        _ => return Err(invalid("a write has only one condition")),
+        _ => return Err(invalid("a write can have only one condition")),
     })
 }
 

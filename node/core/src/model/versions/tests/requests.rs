@@ -18,7 +18,7 @@ fn a_mode_takes_its_own_updates_and_says_why_it_refuses_the_others() {
         (Mode::Siblings, Update::Add, Ok(Effect::AddMember)),
         (Mode::Siblings, Update::Renew, Ok(Effect::Renew)),
         (Mode::Siblings, Update::Increment, Err("counter or strong")),
-        (Mode::Siblings, Update::Append, Err("no append")),
+        (Mode::Siblings, Update::Append, Err("not support append")),
         (Mode::Siblings, Update::Patch, Err("document or strong")),
         (Mode::Counter, Update::Patch, Err("document or strong")),
         (Mode::Lww, Update::Patch, Err("document or strong")),
@@ -27,9 +27,9 @@ fn a_mode_takes_its_own_updates_and_says_why_it_refuses_the_others() {
         (Mode::Lww, Update::Renew, Err("put the value again")),
         (Mode::Lww, Update::Increment, Err("counter or strong")),
         (Mode::Counter, Update::Increment, Ok(add_five)),
-        (Mode::Counter, Update::Set, Err("increment them")),
-        (Mode::Counter, Update::Renew, Err("only an increment")),
-        (Mode::Counter, Update::Append, Err("no append")),
+        (Mode::Counter, Update::Set, Err("only be incremented")),
+        (Mode::Counter, Update::Renew, Err("only by an increment")),
+        (Mode::Counter, Update::Append, Err("not support append")),
     ] {
         let bucket = BucketInfo {
             mode,

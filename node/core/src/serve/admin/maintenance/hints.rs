@@ -12,12 +12,12 @@ pub(super) fn report(cx: &Cx<'_>, answers: &Gather<CountHints>) -> Response {
     for node in answers.asked() {
         let holder = cx.cluster.name(node);
         let Some(HintCounts { complete, kept }) = answers.answer(node) else {
-            reply.reasons.push(format!("{holder} does not answer"));
+            reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
             continue;
         };
         if !complete {
-            let reason = format!("{holder} is still reading what it keeps");
+            let reason = format!("{holder} is still loading its hints");
             reply.reasons.push(reason);
         }
         for (owner, kept) in kept {

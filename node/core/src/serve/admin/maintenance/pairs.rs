@@ -34,7 +34,7 @@ pub(super) fn report(
     for node in answers.asked() {
         let name = cx.cluster.name(node);
         let Some(roots) = answers.answer(node) else {
-            reply.reasons.push(format!("{name} does not answer"));
+            reply.reasons.push(format!("{name} is not responding"));
             reply.silent.push(name);
             continue;
         };
@@ -44,7 +44,7 @@ pub(super) fn report(
             reply.reasons.push(format!("{name} holds {hints} hints"));
         }
         if !roots.ready {
-            let reason = format!("{name} is still reading what it stores");
+            let reason = format!("{name} is still scanning its data");
             reply.reasons.push(reason);
         }
         for pair in &roots.pairs {

@@ -49,8 +49,10 @@ pub(super) fn begin(
             if lacking.is_empty() {
                 return reply(percent);
             }
-            let message =
-                format!("the share is not confirmed by {lacking}; it may spread later. Try again");
+            let message = format!(
+                "the transfer share was not confirmed by {lacking}, but may still \
+                     propagate. Try again"
+            );
             Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         },
     );

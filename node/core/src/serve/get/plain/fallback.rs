@@ -112,9 +112,9 @@ impl ReadOp {
     /// Returns the error for a read that only fallbacks have answered, none of them with a value.
     pub(super) fn inconclusive_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
-            "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
-             exists. Try again later, or ask another node. A blind write, without a context, is \
-             still possible",
+            "no replica of key {} responded to {} (replicas: {}), so it is unknown whether the \
+             key exists. Try again later, or try another node. A blind write, without a context, \
+             is still possible",
             &self.record_key,
             cx.cluster.name(cx.cluster.me),
             cx.cluster

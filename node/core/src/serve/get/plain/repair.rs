@@ -282,7 +282,7 @@ impl ReadOp {
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut troubles: Vec<String> = refused.collect();
         let down = self.repair_quorum.missing(|node| cx.cluster.reaches(node));
-        troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(node))));
+        troubles.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with a lower r",

@@ -245,7 +245,7 @@ fn a_timeout_after_stale_attempts_names_the_replicas() {
     is_stale(&mut fixture, &first);
     fixture.pass(10);
     let reply = format!("{:?}", fixture.reply(put));
-    assert!(reply.contains("no answer in time from n"), "{reply}");
+    assert!(reply.contains("timed out waiting for n"), "{reply}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(crate) fn apply(
         .map(|text| json::parse_within(text, OUTGROWN_FIELDS_MAX))
         .transpose();
     let object = object
-        .map_err(|_| Refusal::Invalid("the value is no JSON object".into()))?
+        .map_err(|_| Refusal::Invalid("the value is not a JSON object".into()))?
         .unwrap_or_default();
     // The context stays out of the clock: it covers all fields, and the write replaces only some.
     let context = mem::take(&mut write.context);
@@ -257,7 +257,7 @@ fn check_growth(
             old.bytes,
             new.bytes,
             admission.siblings_bytes_max.max(text_max),
-            "bytes with its conflicts",
+            "bytes including conflicting values",
         ),
     ] {
         if has > max.max(had) {
