@@ -101,7 +101,7 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
             b"id\tcity\n7\tOslo\n",
             "no column",
         ),
-        (&["formats"], b"PK\x03\x04\0\tx\n", "not text"),
+        (&["formats"], b"PK\x03\x04\0\tx\n", "not UTF-8 text"),
         (&["formats"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {
         let refused = import(&dev, args, input);

@@ -68,8 +68,8 @@ impl Folder {
             folder.suffix = "";
             if keys.decrypts() && folder.has_manifest()? {
                 note(&format!(
-                    "warning: {} is not encrypted, so --identity is not used for it; if it was made with \
-                     recipients, somebody has replaced it",
+                    "warning: {} is not encrypted, so --identity is ignored; if you created this \
+                     backup with encryption, somebody has replaced it",
                     folder.name
                 ));
             }
@@ -88,14 +88,15 @@ impl Folder {
             (
                 "",
                 ENCRYPTED,
-                "is encrypted; continue it with its recipients and --identity, or choose a new directory",
+                "is encrypted; resume it with the same recipients and --identity, or choose a new \
+                 directory",
             )
         };
         let folder = Self::new(target, keys, other)?;
         let lock = folder.lock()?;
         if folder.has_manifest()? {
             return Err(Failure::usage(format!(
-                "{} has a backup that {kind}",
+                "{} already contains a backup that {kind}",
                 folder.name
             )));
         }
@@ -199,7 +200,7 @@ impl Folder {
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
-                "{} has other files, such as {other:?}; choose a new directory",
+                "{} contains other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
             _ => Ok(()),
@@ -305,7 +306,9 @@ impl Folder {
             }
         };
         if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
-            return Err(Failure::usage(format!("{name:?} is not beside it")));
+            return Err(Failure::usage(format!(
+                "{name:?} does not name a backup in the same parent directory"
+            )));
         }
         Self::open(&path, &self.keys)
     }
@@ -333,7 +336,7 @@ fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
         Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
         Ok(_) | Err(_) => Err(io::Error::other(
-            "it is a link or a special file, which no backup has",
+            "expected a regular file, but found a link or a special file",
         )),
     }
 }

@@ -45,7 +45,7 @@ impl BackupKeys {
         }
         if keys.recipients.len() > RECIPIENTS_MAX {
             return Err(Failure::usage(format!(
-                "a backup has at most {RECIPIENTS_MAX} recipients"
+                "a backup can have at most {RECIPIENTS_MAX} recipients"
             )));
         }
         if keys.encrypts() {
@@ -129,7 +129,8 @@ impl BackupKeys {
         self.decrypt_chunks(bytes).map_err(|error| {
             if matches!(error, DecryptError::NoMatchingKeys) {
                 Failure::usage(format!(
-                    "{at} is encrypted to other keys than those of --identity"
+                    "{at} is encrypted to other keys than those in --identity; use the private \
+                     key of one of the backup's recipients"
                 ))
             } else {
                 Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
