@@ -28,4 +28,4 @@ jobs:
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See node/docs/releases.md." target/packages/*
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See node/docs/reference/releases.md." target/packages/*

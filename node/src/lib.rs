@@ -1,6 +1,5 @@
-//! The `quorate` command, and the chapters of the documentation.
+//! The `quorate` command.
 //!
 //! `quorate serve` runs `quorate-server`. Every other command is a client.
 
 pub mod cli;
-pub mod docs;

@@ -20,9 +20,19 @@ use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
 };
 
-const PROTOCOL: &str = include_str!("../docs/protocol.md");
-const OPERATIONS: &str = include_str!("../docs/operations.md");
-const REFERENCE: &str = include_str!("../docs/reference.md");
+const PROTOCOL: &str = concat!(
+    include_str!("../docs/reference/protocol.md"),
+    include_str!("../docs/internals/formats.md"),
+);
+const OPERATIONS: &str = concat!(
+    include_str!("../docs/how-to/monitor.md"),
+    include_str!("../docs/how-to/recover.md"),
+    include_str!("../docs/how-to/size.md"),
+);
+const REFERENCE: &str = concat!(
+    include_str!("../docs/reference/metrics.md"),
+    include_str!("../docs/reference/errors.md"),
+);
 const GOLDEN: [&str; 3] = [
     include_str!("../../client/wire/tests/wire/main.rs"),
     include_str!("../../client/wire/tests/feed.rs"),

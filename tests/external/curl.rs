@@ -7,7 +7,7 @@ use std::process::Command;
 use quorate_harness::{Dev, bash};
 
 const README: &str = include_str!("../../README.md");
-const HTTP: &str = include_str!("../../node/docs/http.md");
+const HTTP: &str = include_str!("../../node/docs/reference/http.md");
 
 /// Returns the curl commands of the first block that has any, each preceded by the variables of
 /// that block.

@@ -24,6 +24,7 @@ mod refusals;
 mod releases;
 mod stolen;
 mod swap;
+mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 

@@ -15,8 +15,8 @@ const COMPOSE_NODE: &str = include_str!("../../node/packaging/compose/node.toml"
 const CHART: &str = include_str!("../../node/packaging/helm/Chart.yaml");
 const EXAMPLE: &str = include_str!("../../node/packaging/node.toml");
 const MANIFEST: &str = include_str!("../../node/Cargo.toml");
-const OPERATIONS: &str = include_str!("../../node/docs/operations.md");
-const RELEASES: &str = include_str!("../../node/docs/releases.md");
+const DEPLOY: &str = include_str!("../../node/docs/how-to/deploy.md");
+const RELEASES: &str = include_str!("../../node/docs/reference/releases.md");
 
 /// The configuration file of a packaged node.
 const CONFIG: &str = "/etc/quorate/node.toml";
@@ -116,7 +116,7 @@ fn data_users_and_ports_are_the_same_everywhere() {
 
 #[test]
 fn the_configuration_in_the_chapter_works() {
-    let text = OPERATIONS.split("```toml\n").nth(1).unwrap();
+    let text = DEPLOY.split("```toml\n").nth(1).unwrap();
     let text = text.split("```").next().unwrap();
     let config = NodeConfig::parse(text, Path::new("/etc/quorate")).unwrap();
     config.validate().unwrap();

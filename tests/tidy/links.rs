@@ -87,6 +87,7 @@ fn complaint(document: &Path, target: &str) -> Option<String> {
 fn links_between_documents_lead_somewhere() {
     let mut found = Vec::new();
     documents(&root(), &mut found);
+    documents(&root().join(".github"), &mut found);
     assert!(found.len() > 5, "{found:?}");
     let mut complaints = Vec::new();
     for document in found {
@@ -101,6 +102,18 @@ fn links_between_documents_lead_somewhere() {
         complaints.extend(wrong.map(|wrong| format!("{}: {wrong}", document.display())));
     }
     check(&complaints);
+}
+
+#[test]
+fn the_table_of_contents_lists_every_page() {
+    let docs = root().join("node/docs");
+    let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
+    let listed = summary.lines().flat_map(targets).chain(["SUMMARY.md"]);
+    let listed: Vec<PathBuf> = listed.map(|page| docs.join(page)).collect();
+    let mut unlisted = Vec::new();
+    documents(&docs, &mut unlisted);
+    unlisted.retain(|page| !listed.contains(page));
+    assert!(unlisted.is_empty(), "add to SUMMARY.md: {unlisted:#?}");
 }
 
 #[test]
@@ -121,7 +134,7 @@ fn an_anchor_is_made_as_browsers_make_it() {
 
 #[test]
 fn the_map_names_only_files_that_exist() {
-    let map = fs::read_to_string(root().join("node/docs/architecture.md")).unwrap();
+    let map = fs::read_to_string(root().join("node/docs/internals/architecture.md")).unwrap();
     let is_path = |word: &&str| word.contains('/') && !word.contains([' ', '\n']);
     let bases = [root(), root().join("node/core/src")];
     let exists = |path: &str| bases.iter().any(|base| base.join(path).exists());

@@ -1,4 +1,4 @@
-# Alerts that deserve to wake somebody. What to do is in the chapter on operations, at each metric.
+# Alerts that deserve to wake somebody. node/docs/reference/metrics.md says what to do about each metric.
 groups:
   - name: quorate
     rules:

@@ -12,7 +12,7 @@ import sys
 HEADS = {
     "applications": "| application | version | used for | `redis_multi` | three nodes | one is killed |",
     "clients": "| client | version | restart of its node | large pipeline | full scan |",
-    "failover": "| client with failover | version | goes on when its node is killed | longest gap |",
+    "failover": "| client with failover | version | continues when its node is killed | longest gap |",
     "suites": "| suite | version | passed | failed | skipped, and why |",
 }
 # Parts of the errors with which a node refuses what it does not offer.

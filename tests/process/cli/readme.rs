@@ -8,18 +8,20 @@ use std::path::Path;
 use quorate_harness::{Dev, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
-const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
-const ACCESS: &str = include_str!("../../../node/docs/access.md");
-const DATA: &str = include_str!("../../../node/docs/data.md");
-const FEED: &str = include_str!("../../../node/docs/feed.md");
-const SITES: &str = include_str!("../../../node/docs/sites.md");
+const DEPLOY: &str = include_str!("../../../node/docs/how-to/deploy.md");
+const CHANGE_RING: &str = include_str!("../../../node/docs/how-to/change-ring.md");
+const ACCESS: &str = include_str!("../../../node/docs/how-to/access.md");
+const DATA: &str = include_str!("../../../node/docs/how-to/model-data.md");
+const DATA_TYPES: &str = include_str!("../../../node/docs/concepts/data-types.md");
+const FEED: &str = include_str!("../../../node/docs/concepts/feeds.md");
+const SITES: &str = include_str!("../../../node/docs/how-to/sites.md");
 const RUST: &str = include_str!("../../../client/README.md");
 const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
-type Step<'a> = (String, Vec<&'a str>);
+pub(super) type Step<'a> = (String, Vec<&'a str>);
 
-fn steps(block: &str) -> Vec<Step<'_>> {
+pub(super) fn steps(block: &str) -> Vec<Step<'_>> {
     let mut steps: Vec<Step<'_>> = Vec::new();
     for line in block.lines() {
         let more = line.strip_prefix("> ");
@@ -37,7 +39,7 @@ fn steps(block: &str) -> Vec<Step<'_>> {
 }
 
 /// True if `text` matches `shown`, where each `…` stands for any text.
-fn looks_like(text: &str, shown: &str) -> bool {
+pub(super) fn looks_like(text: &str, shown: &str) -> bool {
     let mut parts = shown.split('…');
     let first = parts.next().unwrap();
     let Some(mut rest) = text.strip_prefix(first) else {
@@ -72,7 +74,12 @@ fn take<'a>(said: &'a str, before: &str) -> Option<&'a str> {
 }
 
 /// Runs the commands of a section of the documentation. `place` replaces their ports by free ones.
-fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&str) -> String) {
+pub(super) fn act(
+    dir: &Path,
+    profile: Option<&str>,
+    story: &[Step<'_>],
+    place: impl Fn(&str) -> String,
+) {
     let mut digest = String::new();
     let mut profile = profile.map(str::to_owned);
     for (command, shown) in story {
@@ -117,7 +124,7 @@ fn act_on(dev: &Dev, story: &[Step<'_>]) {
 fn the_story_in_the_readme_is_true() {
     let dev = Dev::start();
     act_on(&dev, &story(README, "Five minutes"));
-    act_on(&dev, &story(OPERATIONS, "Change the ring"));
+    act_on(&dev, &story(CHANGE_RING, "Change the ring"));
 }
 
 #[test]
@@ -147,7 +154,7 @@ fn the_story_of_two_sites_is_true() {
 fn the_recipes_for_modelling_data_work() {
     let dev = Dev::start();
     act_on(&dev, &story(DATA, "A queue"));
-    act_on(&dev, &story(DATA, "Documents"));
+    act_on(&dev, &story(DATA_TYPES, "Documents"));
     act_on(&dev, &story(DATA, "Five recipes"));
 }
 
@@ -178,7 +185,7 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
             )
         })
     };
-    let set_up = story(OPERATIONS, "A cluster of your own");
+    let set_up = story(DEPLOY, "Rehearse on one machine");
     act(dir.path(), None, &set_up, place);
 }
 

@@ -1,4 +1,4 @@
-//! Nodes that go on running after their removal. One is stolen, as in the runbook of `security.md`.
+//! Nodes that go on running after their removal. One is stolen, as in `how-to/stolen-node.md`.
 
 use std::fs;
 

@@ -76,7 +76,7 @@ fn items_are_written_paged_and_found() {
     assert_eq!(web.put("/kv/default/k?sort=a", b"v", &[]).status, 400);
 }
 
-/// The worker of "A queue" in `data.md`. Each job sorts before all that came earlier.
+/// The worker of "A queue" in `model-data.md`. Each job sorts before all that came earlier.
 #[test]
 fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
     let dev = Dev::start();

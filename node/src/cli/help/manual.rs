@@ -120,19 +120,28 @@ fn cheat(out: &mut Out) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use clap::Parser as _;
 
+    /// Returns the text of every Markdown file at or below `path`.
+    fn pages(path: &Path) -> Vec<String> {
+        if path.is_dir() {
+            let paths = fs::read_dir(path).unwrap().map(|it| it.unwrap().path());
+            paths.flat_map(|path| pages(&path)).collect()
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            vec![fs::read_to_string(path).unwrap()]
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Returns all command lines that the README and the documentation show.
     fn told() -> Vec<String> {
-        let texts = [
-            include_str!("../../../../README.md"),
-            include_str!("../../../docs/consistency.md"),
-            include_str!("../../../docs/http.md"),
-            include_str!("../../../docs/migrating.md"),
-            include_str!("../../../docs/operations.md"),
-            include_str!("../../../../benches/README.md"),
-        ];
+        let node = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let paths = ["../README.md", "../benches/README.md", "docs"];
+        let texts = paths.map(|path| pages(&node.join(path))).concat();
         let lines = texts.iter().flat_map(|text| text.lines());
         let commands = lines.filter_map(|line| {
             let typed = line.trim_start().trim_start_matches("$ ");
@@ -140,7 +149,7 @@ mod tests {
             let in_chapter = line.starts_with("quorate ");
             (typed.starts_with("quorate ") && (is_code || in_chapter)).then_some(typed)
         });
-        let ends = [" #", " >", " |", " &", ";", " \\"];
+        let ends = [" #", " >", " 2>", " 2>", " |", " &", ";", " \\"];
         let whole = commands.map(|text| {
             let end = ends.iter().filter_map(|end| text.find(end)).min();
             text[..end.unwrap_or(text.len())].to_owned()

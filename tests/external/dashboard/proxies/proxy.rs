@@ -9,7 +9,7 @@ use std::{
 use quorate_harness::{Dev, wait_until};
 use tempfile::TempDir;
 
-const CHAPTER: &str = include_str!("../../../../node/docs/http.md");
+const CHAPTER: &str = include_str!("../../../../node/docs/how-to/proxies.md");
 /// Compression is on for every answer, because it weakens entity tags and may hold back events.
 const NGINX: &str = "daemon off; master_process off; pid pid; events {} http {
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;

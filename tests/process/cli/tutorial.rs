@@ -1,0 +1,163 @@
+//! Runs the tutorial's commands, and checks by the nodes' metrics that the mechanism that each section
+//! names did the work.
+//!
+//! The blocks have the same format as in `readme`. In addition, `NAME=$(…)` sets a variable for later
+//! commands, and a command that ends with `# repeat` is run until it prints the expected output.
+
+use std::{
+    sync::mpsc::{self, TryRecvError},
+    thread,
+};
+
+use quorate_harness::{Dev, bash, wait_until, words};
+
+use super::readme::{Step, act, looks_like, steps};
+use crate::http::metrics;
+
+const TUTORIAL: &str = include_str!("../../../node/docs/tutorial.md");
+
+const HINTED_HANDOFF: &str = "quorate_hints_replayed_total";
+const READ_REPAIR: &str = "quorate_read_repairs_total";
+const ANTI_ENTROPY: &str = "quorate_antientropy_keys_repaired_total";
+
+/// Follows the tutorial one section at a time.
+struct Reader<'a> {
+    dev: &'a Dev,
+    sections: std::str::Split<'static, &'static str>,
+    /// Shell assignments for the variables that have been set so far.
+    variables: String,
+}
+
+impl<'a> Reader<'a> {
+    fn new(dev: &'a Dev) -> Self {
+        let (_, sections) = TUTORIAL.split_once("\n## ").unwrap();
+        Self {
+            dev,
+            sections: sections.split("\n## "),
+            variables: String::new(),
+        }
+    }
+
+    /// Returns a command with this cluster's ports and the current variables.
+    fn place(&self, command: &str) -> String {
+        let command = format!("{}{command}", self.variables);
+        (1..=4).fold(command, |command, number| {
+            let shown = format!("127.0.0.1:{}", 7_399 + number);
+            command.replace(&shown, &self.dev.address(number))
+        })
+    }
+
+    /// Runs a command once. Returns what it printed, or a description of its failure.
+    fn run(&self, command: &str, shown: &[&str]) -> Result<String, String> {
+        let mut shell = bash(self.dev.dir.path(), &self.place(command));
+        let output = shell.output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let mut lines = printed.lines();
+        let is_printed = |shown: &&str| lines.any(|line| looks_like(line, shown));
+        if output.status.success() && shown.iter().all(is_printed) {
+            Ok(printed.into_owned())
+        } else {
+            Err(format!("{command} should print {shown:?}: {output:?}"))
+        }
+    }
+
+    /// Returns the commands of the next section, which must have this title.
+    fn next_section(&mut self, title: &str) -> Vec<Step<'static>> {
+        let section = self.sections.next().unwrap();
+        assert!(section.starts_with(title), "{section}");
+        let blocks = section.split("```console\n").skip(1);
+        blocks
+            .flat_map(|block| steps(block.split("```").next().unwrap()))
+            .collect()
+    }
+
+    fn follow(&mut self, title: &str) {
+        for (command, shown) in self.next_section(title) {
+            if let Some((name, _)) = command.split_once("=$(") {
+                let declaration = self.run(&format!("{command} && declare -p {name}"), &shown);
+                self.variables.push_str(&declaration.unwrap());
+            } else if command.ends_with("# repeat") {
+                wait_until("the output matches", || self.run(&command, &shown));
+            } else {
+                self.run(&command, &shown).unwrap();
+            }
+        }
+    }
+
+    /// Follows a section, during which `mechanism` must be the only repair counter that increases on `nodes`.
+    fn follow_repair(&mut self, title: &str, mechanism: &str, nodes: &[u16]) {
+        let dev = self.dev;
+        let counters = [HINTED_HANDOFF, READ_REPAIR, ANTI_ENTROPY];
+        let before = counters.map(|name| (name, total(dev, nodes, name)));
+        self.follow(title);
+        // A repair is counted when it is acknowledged, slightly after it becomes visible.
+        let increased = wait_until("a repair is counted", || {
+            let increased: Vec<&str> = before
+                .iter()
+                .filter(|(name, before)| total(dev, nodes, name) > *before)
+                .map(|(name, _)| *name)
+                .collect();
+            (!increased.is_empty()).then_some(increased)
+        });
+        assert_eq!(increased, [mechanism], "{title}");
+    }
+
+    /// Follows a section while the tutorial's load generator runs. Short runs are repeated until the
+    /// section ends, so the load lasts as long as the ring change on any machine.
+    fn follow_under_load(&mut self, title: &str) {
+        let dev = self.dev;
+        let line = |start| TUTORIAL.lines().find(|it| it.starts_with(start)).unwrap();
+        let command = line("cargo run --bin quorate-bench");
+        let (_, args) = command.split_once(" -- ").unwrap();
+        let args = args.replace("--duration 2m", "--duration 5s");
+        let verdict = line("verified: ");
+        let story = self.next_section(title);
+        thread::scope(|scope| {
+            // The load stops when the sender is dropped, which a panic also does.
+            let (_running, stop) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                while stop.try_recv() == Err(TryRecvError::Empty) {
+                    let output = dev.bench(&words(&args));
+                    let report = String::from_utf8_lossy(&output.stdout);
+                    let is_verified = report.lines().any(|line| looks_like(line, verdict));
+                    assert!(output.status.success() && is_verified, "{output:?}");
+                }
+            });
+            wait_until("the load generator has written its records", || {
+                let keys = dev.output(&["keys", "bench"]).stdout;
+                String::from_utf8_lossy(&keys).lines().count() >= 500
+            });
+            act(dev.dir.path(), None, &story, |command| self.place(command));
+        });
+    }
+}
+
+/// Returns the sum of a metric over all its labels on these nodes.
+fn total(dev: &Dev, nodes: &[u16], name: &str) -> u64 {
+    let pages: String = nodes.iter().map(|node| metrics(dev, *node)).collect();
+    let samples = pages.lines().filter(|line| line.starts_with(name));
+    samples
+        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
+        .sum()
+}
+
+#[test]
+fn each_section_of_the_tutorial_shows_the_mechanism_that_it_names() {
+    let dev = Dev::start();
+    dev.wait_until_settled();
+    let mut reader = Reader::new(&dev);
+    reader.follow("Locate a key");
+    reader.follow("Create and resolve siblings");
+    reader.follow_under_load("Add a node under load");
+    assert!(total(&dev, &[4], "quorate_transfer_bytes_total") > 0);
+    reader.follow("Detect a failure");
+    wait_until("gossip marks n3 as down", || {
+        total(&dev, &[1], r#"quorate_members{state="down"}"#) == 1
+    });
+    reader.follow_repair("Watch a hint", HINTED_HANDOFF, &[1, 2, 3, 4]);
+    reader.follow_repair("See a read repair", READ_REPAIR, &[1, 2, 3, 4]);
+    // This section kills n1.
+    reader.follow_repair("Let anti-entropy repair", ANTI_ENTROPY, &[2, 3, 4]);
+    reader.follow("Next steps");
+    assert_eq!(reader.sections.next(), None);
+}
