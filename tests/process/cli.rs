@@ -16,6 +16,7 @@ mod redis;
 mod refusals;
 mod releases;
 mod swap;
+mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 

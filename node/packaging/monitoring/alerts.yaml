@@ -1,4 +1,4 @@
-# Alerts that should page an operator. The documentation on monitoring explains how to respond to each.
+# Alerts that should page an operator. node/docs/reference/metrics.md says what to do about each metric.
 groups:
   - name: quorate
     rules:
