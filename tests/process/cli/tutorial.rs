@@ -12,7 +12,7 @@ use std::{
 use quorate_harness::{Dev, bash, wait_until, words};
 
 use super::readme::{Step, act, looks_like, steps};
-use crate::http::metrics;
+use quorate_harness::http::metrics;
 
 const TUTORIAL: &str = include_str!("../../../node/docs/tutorial.md");
 

@@ -249,9 +249,9 @@ impl RestoreArgs {
                 ));
             }
             goals.push(Destination {
+                replicas,
                 part,
                 bucket,
-                replicas,
                 name,
             });
         }
