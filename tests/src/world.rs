@@ -126,7 +126,7 @@ pub struct World {
     pub collected: BTreeMap<bool, u64>,
     /// When a node last collected a record, of any bucket.
     pub collected_at: u64,
-    /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
+    /// For each garbage-collected key: a version vector that covers the discarded versions, which must never
     /// come back.
     pub dead_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
@@ -135,7 +135,7 @@ pub struct World {
     /// Nodes that the cluster may rightly shut out as outdated: their data directory was at some time
     /// restored, copied or truncated, or replaced more often than the other nodes remember.
     pub touched: BTreeSet<usize>,
-    /// For each key: the merged vector clocks of its garbage-collected states. All replicas had held these
+    /// For each key: the merged version vectors of its garbage-collected states. All replicas had held these
     /// states.
     pub collected_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
