@@ -363,7 +363,11 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
     let ended = node.wait_with_output().unwrap();
     let log = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(SIGABRT), "{log}");
-    let parts = ["a bug: the node stops", "an invariant", file!()];
+    let parts = [
+        "internal error: the node is stopping",
+        "an invariant",
+        file!(),
+    ];
     assert!(
         log.lines()
             .any(|line| parts.iter().all(|part| line.contains(part))),
@@ -400,4 +404,19 @@ async fn a_second_process_on_a_directory_exits_with_an_error() {
     assert_eq!(process(&cluster, 0).wait().unwrap().code(), Some(1));
     first.kill().unwrap();
     first.wait().unwrap();
+}
+
+#[cfg(not(feature = "otlp"))]
+#[test]
+fn without_the_feature_a_node_that_should_export_traces_does_not_start() {
+    let dev = quorate_harness::Dev::idle();
+    let mut up = dev.launch(&["--detach", "--nodes", "1"]);
+    up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");
+    let output = up.output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && message.contains("--features otlp"),
+        "{output:?}"
+    );
+    assert!(TcpStream::connect(dev.ports.http(1)).is_err());
 }

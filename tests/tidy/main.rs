@@ -219,6 +219,30 @@ fn no_import_runs_upwards() {
 }
 
 #[test]
+fn the_tests_recompile_no_dependency_of_the_server() {
+    let features = |edges| {
+        let output = std::process::Command::new(env!("CARGO"))
+            .current_dir(root())
+            .args([
+                "tree", "--locked", "--prefix", "none", "--format", "{p} {f}", "--edges", edges,
+            ])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout)
+            .unwrap()
+            .replace(" (*)", "")
+    };
+    let in_tests = features("normal,build,dev");
+    let changed: Vec<String> = features("normal,build")
+        .lines()
+        .filter(|line| !in_tests.lines().any(|other| other == *line))
+        .map(|line| format!("{line}: a dev-dependency enables more features of this crate"))
+        .collect();
+    check(&changed);
+}
+
+#[test]
 fn a_module_is_a_file_with_its_name() {
     let sources = sources().into_iter().map(|source| source.path);
     let found = sources.filter(|path| path.contains("/src/") && path.ends_with("/mod.rs"));

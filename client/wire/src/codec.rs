@@ -5,6 +5,8 @@
 //! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`] are refused. No memory is reserved
 //! for items that a body only announces.
 
+mod erased;
+
 use bytes::BytesMut;
 use rmp_serde::decode::{Error as BodyError, ReadRefReader};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -24,16 +26,16 @@ pub const DEPTH_MAX: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The header names a message kind that this release does not know.
-    #[error("message kind {kind} is not known here")]
+    #[error("unknown message kind {kind}")]
     UnknownKind {
         /// The kind number in the frame header.
         kind: u16,
     },
     /// The body does not match its kind.
-    #[error("the body does not fit its kind: {0}")]
+    #[error("the message body is invalid for its kind: {0}")]
     Body(#[from] BodyError),
     /// There are bytes after the body.
-    #[error("there are bytes after the body")]
+    #[error("trailing bytes after the message body")]
     TrailingBytes,
 }
 
@@ -41,7 +43,11 @@ pub enum DecodeError {
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
     // Validate the structure first: serde would reserve memory for any array length that the body claims.
     check_structure(body)?;
-    Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
+    erased::deserialize(&mut BodyReader::from_read_ref(body)).map_err(mismatch)
+}
+
+fn mismatch(error: serde::de::value::Error) -> DecodeError {
+    BodyError::Syntax(error.to_string()).into()
 }
 
 type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;

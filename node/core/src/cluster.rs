@@ -3,13 +3,10 @@
 //! All parts of a node read the facts, and only `node.rs` changes them. Beside them are the
 //! estimates of the clocks and latencies of peers, which `context` and `request` update.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
@@ -83,7 +80,7 @@ pub(crate) struct Cluster {
     /// The grants and revocations of `config`, decoded.
     pub(crate) access: Arc<AccessTable>,
     /// Nodes that have joined the cluster and are not in the ring.
-    pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
+    pub(crate) pending_members: LiteMap<NodeId, PendingMember>,
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
     /// The nodes that may only ask to join; see `admission`.
@@ -136,7 +133,7 @@ impl Cluster {
             ring,
             other,
             catalogue,
-            pending_members: BTreeMap::new(),
+            pending_members: LiteMap::new(),
             staged_joins: BTreeSet::new(),
             barred: BTreeSet::new(),
             addresses: AddressBook::default(),
@@ -356,9 +353,10 @@ impl Cluster {
     pub(crate) fn unreachable_advice(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
         if others.any(|member| self.reaches(member.id)) {
-            "They are down or cut off: start them, or ask another node"
+            "Those nodes are down or behind a network partition: start them, or try another node"
         } else {
-            "This node is alone: it is cut off, or all others are down. Ask another node"
+            "This node is isolated by a network partition, or all other nodes are down. Try \
+             another node"
         }
     }
 
@@ -474,7 +472,7 @@ impl Cluster {
         let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
             format!("; the bucket has no replicas in site {}", self.site())
         } else if let Some(site) = self.unreachable_site(replicas) {
-            format!(", or ask for fewer sites, to do without {site}")
+            format!(", or ask for fewer sites, to proceed without {site}")
         } else if needed > 1 {
             format!(", or ask for fewer with a lower {what}")
         } else {
@@ -489,8 +487,8 @@ impl Cluster {
             needed.to_string()
         };
         let message = format!(
-            "{} reaches {up} of {all} replicas, {needed} needed (out of reach: \
-             {}){outcome}. {}{fewer}",
+            "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {}){outcome}. \
+             {}{fewer}",
             self.name(self.me),
             down.join(", "),
             self.unreachable_advice(),

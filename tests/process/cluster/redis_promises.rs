@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeSet, thread};
 
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{
+    Dev,
+    redis::{Redis, begins, encode},
+    wait_until, words,
+};
 use serde_json::{Value, json};
-
-use super::redis_client::{Redis, begins, encode};
 
 /// Sends commands that are separated by commas, and returns the last reply.
 fn last_of(redis: &mut Redis, commands: &str) -> Value {
@@ -61,9 +63,9 @@ fn a_scan_ends_in_the_contents_in_which_it_began() {
 #[test]
 fn the_writes_of_a_pipeline_take_effect_in_order() {
     const ROUNDS: usize = 200;
-    let dev = Dev::start();
-    let mut writer = Redis::ready(&dev, 1);
-    let mut reader = Redis::ready(&dev, 2);
+    let dev = Dev::shared();
+    let mut writer = Redis::select(&dev, 1, 5);
+    let mut reader = Redis::select(&dev, 2, 5);
     // Without the order, the short pointer would overtake its long document.
     let document = "x".repeat(20_000);
     thread::scope(|scope| {
@@ -95,11 +97,11 @@ fn a_client_may_write_its_whole_pipeline_before_it_reads() {
 
 #[test]
 fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
-    let dev = Dev::start();
-    dev.insist(&words("bucket create redis-1 --sorted --mode strong"));
-    let mut redis = Redis::ready(&dev, 1);
+    let dev = Dev::shared();
+    dev.insist(&words("bucket create redis-4 --sorted --mode strong"));
+    let mut redis = Redis::open(&dev, 1);
     let keys: BTreeSet<_> = (0..250).map(|number| format!("k{number}")).collect();
-    for database in 0..2 {
+    for database in [3, 4] {
         redis.ask(&format!("SELECT {database}"));
         wait_until("the node knows the bucket", || redis.ask("GET k").is_null());
         for key in &keys {
@@ -161,7 +163,7 @@ fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches()
 #[test]
 fn a_script_is_one_atomic_step_through_any_node() {
     const ROUNDS: u64 = 30;
-    let dev = Dev::start();
+    let dev = Dev::shared();
     let add = "local sum = (redis.call('GET', KEYS[1]) or 0) + 1 redis.call('SET', KEYS[1], sum) return sum";
     let work = |mut redis: Redis| {
         let mut once = || {
@@ -174,7 +176,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
             .map(|_| wait_until("the script runs", &mut once))
             .collect::<Vec<_>>()
     };
-    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::ready(&dev, number));
+    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::select(&dev, number, 6));
     let mut sums = thread::scope(|scope| {
         let threads = clients.map(|redis| scope.spawn(move || work(redis)));
         threads.map(|thread| thread.join().unwrap()).concat()
@@ -182,7 +184,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
     sums.sort_unstable();
     assert_eq!(sums, (1..=6 * ROUNDS).collect::<Vec<_>>());
 
-    let mut redis = Redis::ready(&dev, 1);
+    let mut redis = Redis::select(&dev, 1, 6);
     let both = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)";
     redis.write(&encode(["EVAL", both, "2", "a", "b"])).unwrap();
     assert!(begins(&redis.read(), "-ERR only one key changes"));
@@ -214,26 +216,6 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
     assert_eq!(first.read(), json!(["jobs", "a"]));
     assert_eq!(second.read(), json!(["jobs", "b"]));
     assert_eq!(pusher.ask("LRANGE jobs 0 -1"), json!(["c"]));
-}
-
-#[test]
-fn a_node_that_is_not_ready_still_selects_a_database() {
-    let dev = Dev::start();
-    (2..=3).for_each(|number| dev.node("kill", number));
-    // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
-    // On a slow machine the client may miss that time, and then the node starts again.
-    wait_until("a client meets the node while it loads", || {
-        dev.node("kill", 1);
-        thread::scope(|scope| {
-            scope.spawn(|| dev.run(&words("dev node start 1")));
-            let mut redis = Redis::open(&dev, 1);
-            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
-            let client = redis.try_ask("CLIENT INFO")?;
-            assert!(client.to_string().contains(" db=1"), "{client}");
-            // A node that still loads after `SELECT` was loading during it.
-            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
-        })
-    });
 }
 
 #[test]
@@ -272,4 +254,44 @@ fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
     let script = "redis.call('SET', KEYS[1], 1) return redis.call('TTL', KEYS[1])";
     redis.write(&encode(["EVAL", script, "1", "key"])).unwrap();
     assert_eq!(redis.read(), 3600);
+}
+
+#[test]
+fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
+    let dev = Dev::shared();
+    dev.ok(&words("bucket create redis-1 --sorted"));
+    dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
+    let mut redis = Redis::open(&dev, 1);
+    let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
+    let mut expect = |lines: &[(&str, &str)]| {
+        for (command, answer) in lines {
+            let line = redis.ask(command);
+            let is_number = line
+                .as_i64()
+                .is_some_and(|number| *answer == format!(":{number}"));
+            assert!(is_number || begins(&line, answer), "{command}: {line}");
+        }
+    };
+    expect(&[
+        ("SELECT 2", "+OK"),
+        ("HINCRBY views post 3", ":3"),
+        ("HINCRBY views post 4", ":7"),
+        ("HSET views post 0", "-ERR"),
+        ("DEL views", ":1"),
+        ("HINCRBY views post 1", ":1"),
+        ("SELECT 1", "+OK"),
+        (&format!("SADD set {}", members.join(" ")), ":1500"),
+        ("SADD set m0001", ":0"),
+        ("SREM set m0000 none", ":1"),
+        ("SISMEMBER set m0000", ":0"),
+        ("SCARD set", ":1499"),
+        ("TYPE set", "+set"),
+        ("HSET hash b 2 a 1", ":2"),
+        ("LPUSH list a", "-ERR"),
+        ("EXPIRE set 10", "-ERR"),
+    ]);
+    assert_eq!(redis.ask("SMEMBERS set"), json!(members[1..]));
+    assert_eq!(redis.ask("HGETALL hash"), json!(["a", "1", "b", "2"]));
+    assert_eq!(redis.ask("DEL set hash none"), 2);
+    assert_eq!(redis.ask("EXISTS set hash"), 0);
 }

@@ -1,9 +1,7 @@
 //! Input that a request does not use is refused by name, and nothing is applied.
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{Dev, http::HttpClient, words};
 use serde_json::{Value, json};
-
-use super::ask::HttpClient;
 
 #[track_caller]
 fn assert_refused(answer: &Value, name: &str, case: &str) {
@@ -111,7 +109,7 @@ fn in_batches(web: &HttpClient) {
 
 #[test]
 fn unknown_and_unused_input_is_refused_by_name() {
-    let dev = Dev::of(1);
+    let dev = Dev::shared();
     let web = HttpClient::of(&dev, 1);
     dev.insist(&words("bucket create bucket --mode strong --sorted"));
     dev.insist(&words("index create bucket index /name"));

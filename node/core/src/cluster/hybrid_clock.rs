@@ -19,9 +19,10 @@
 //!
 //! Not decided here: which buckets use stamps, and what happens to a record whose stamp is refused.
 
-use std::{cmp::Ordering, collections::BTreeMap};
+use std::cmp::Ordering;
 
 use bytes::{Bytes, BytesMut};
+use litemap::LiteMap;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit};
 
@@ -72,14 +73,14 @@ struct BoundWrite {
     ms: u64,
 }
 
-const WHY_NO_TIME: &str = "this request depends on the time, and no majority of the nodes has \
-    confirmed this node's clock since it started: they are out of reach, or their clocks differ by \
-    more than a second";
+const WHY_NO_TIME: &str = "this request needs cluster time, but this node has not synchronized \
+     its clock with a majority of the nodes since it started: they are unreachable, or their \
+     clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn unknown_time_error() -> ErrorBody {
     let message =
-        format!("{WHY_NO_TIME}; nothing was applied. Ask another node, or correct the clocks");
+        format!("{WHY_NO_TIME}; nothing was applied. Try another node, or correct the clocks");
     ErrorBody::overloaded(Limit::ClocksCompared, message)
 }
 
@@ -93,10 +94,12 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(WHY_NO_TIME),
         Limit::ClockSkew => Some(
-            "the clocks of a majority of nodes do not agree on the time, and the last write wins \
-             in this bucket",
+            "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
+             agrees on the time",
         ),
-        Limit::StampLease => Some("the next stamps are not durable yet"),
+        Limit::StampLease => {
+            Some("this node is still reserving its next range of timestamps on disk")
+        }
         _ => None,
     }
 }
@@ -105,9 +108,9 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
 #[derive(Debug)]
 pub(crate) struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
-    heard: BTreeMap<NodeId, i64>,
+    heard: LiteMap<NodeId, i64>,
     /// When each of them was read, by this node's monotonic clock, in milliseconds.
-    read_at: BTreeMap<NodeId, i64>,
+    read_at: LiteMap<NodeId, i64>,
     /// The values of `heard` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
     /// The other members of the ring.
@@ -172,8 +175,8 @@ fn agreed_offset(offsets: &[i64], unheard: usize, now: Moment) -> Option<i64> {
 impl HybridClock {
     pub(crate) fn new() -> Self {
         Self {
-            heard: BTreeMap::new(),
-            read_at: BTreeMap::new(),
+            heard: LiteMap::new(),
+            read_at: LiteMap::new(),
             offsets: Vec::new(),
             members: Vec::new(),
             site: Vec::new(),

@@ -15,9 +15,10 @@ pub(crate) mod receive;
 mod tests;
 pub(crate) mod window;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
@@ -223,7 +224,7 @@ impl HandoffOp {
     }
 
     fn send(&mut self, cx: &mut Cx<'_>) {
-        let mut pages: BTreeMap<NodeId, Vec<HandoffRecord>> = BTreeMap::new();
+        let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter_mut().filter(|copy| copy.fate.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.versions == VersionSet::new();
@@ -404,9 +405,10 @@ impl HeldCopy {
     ) -> Option<Fate> {
         Some(Fate::Keep(match verdict {
             Verdict::Durable if self.versions.is_confirmed_by(vector) => return None,
-            Verdict::Durable | Verdict::Stored => {
-                HandoffOutcome::Failed(from, "its disk lacks versions that were sent".to_owned())
-            }
+            Verdict::Durable | Verdict::Stored => HandoffOutcome::Failed(
+                from,
+                "it has not stored all the versions that were sent".to_owned(),
+            ),
             Verdict::Failed(why) => HandoffOutcome::Failed(from, why),
             Verdict::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
                 return Some(Fate::Quarantine);

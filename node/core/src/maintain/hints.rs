@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
@@ -107,7 +108,7 @@ pub(crate) struct Hints {
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
     next: Bytes,
-    destinations: BTreeMap<NodeId, Destination>,
+    destinations: LiteMap<NodeId, Destination>,
     pages: BTreeMap<OpHandle, NodeId>,
     /// The replica that has got the last page.
     last_owner: Option<NodeId>,
@@ -121,7 +122,7 @@ impl Hints {
         Self {
             is_scanning: false,
             next: Bytes::from_static(&[0]),
-            destinations: BTreeMap::new(),
+            destinations: LiteMap::new(),
             pages: BTreeMap::new(),
             last_owner: None,
             paused_until: now,
@@ -231,13 +232,13 @@ impl Hints {
                 HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
                 HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
                 HandoffOutcome::TimedOut(node) => {
-                    destination.back_off(cx, *node, "does not answer");
+                    destination.back_off(cx, *node, "is not responding");
                 }
                 HandoffOutcome::Overloaded(node, limit) => {
-                    destination.back_off(cx, *node, &format!("says: limit {limit} is reached"));
+                    destination.back_off(cx, *node, &format!("reports: limit {limit} is reached"));
                 }
                 HandoffOutcome::Failed(node, why) => {
-                    destination.back_off(cx, *node, &format!("says: {why}"));
+                    destination.back_off(cx, *node, &format!("reports: {why}"));
                 }
             }
         }
@@ -347,7 +348,7 @@ impl Destination {
                 return chosen;
             }
             match recipients(cx.cluster, record_key, Some(owner)) {
-                None => "its bucket is not known here yet".clone_into(&mut self.trouble),
+                None => "this node does not know the bucket yet".clone_into(&mut self.trouble),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {

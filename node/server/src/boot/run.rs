@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     access::{Connections, Port},
-    config::{NodeConfig, error::ServeError, files},
+    config::{NodeConfig, build::UNOPTIMISED_WARNING, error::ServeError, files},
     dev::{cut::Cut, delay},
     disk::{
         readers::{ReadResult, Readers},
@@ -51,7 +51,7 @@ use crate::{
         link::{Link, REDIALS_MAX},
         listener::BACKLOG,
     },
-    observe::{metrics::Metrics, telemetry},
+    observe::{metrics::Metrics, telemetry, traces},
     os::{clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
@@ -102,6 +102,10 @@ impl Stop {
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
     telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
+    traces::check_supported()?;
+    if let Some(warning) = UNOPTIMISED_WARNING {
+        tracing::warn!("{warning}");
+    }
     run(config, &Stop::default(), ProcessUse::Own)
 }
 
@@ -275,7 +279,7 @@ async fn run_node(
     );
     let reason = until_stopped(&host, stop).await;
     http_tasks.stop(&stop.now).await;
-    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node stops");
+    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
@@ -307,7 +311,7 @@ async fn run_node(
         () = forced => false,
     };
     if !is_closed {
-        tracing::warn!("the disk is slow or hangs; the node stops without closing its store");
+        tracing::warn!("the disk is slow or hung; stopping without closing the store");
     }
     if let Some(tracer) = &host.tracer {
         // This blocks for a moment, but no request is left.
@@ -553,7 +557,7 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     tracing::info!(
         in_flight = host.requests_in_flight(),
         grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
-        "stopping; a second signal ends the node at once"
+        "stopping; send a second signal to exit immediately"
     );
     // The node is no longer ready, but still accepts requests, so that load balancers can notice
     // and send their requests elsewhere.
@@ -607,7 +611,7 @@ async fn handle_stop_signals(stop: Stop) {
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
     ) else {
-        tracing::warn!("signals cannot be watched: a graceful stop is not possible");
+        tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
         return;
     };
     for then in [Stop::gently, Stop::now] {

@@ -210,7 +210,7 @@ impl Pool {
         let pool = self.clone();
         let builder = thread::Builder::new().name("reader".to_owned());
         if let Err(error) = builder.spawn(move || pool.run()) {
-            tracing::debug!(%error, "no further thread for reads");
+            tracing::debug!(%error, "cannot start another reader thread");
             let mut state = self.state();
             // Undo the counts for the thread that failed to start; the next `submit` tries again.
             // `waking` may already be zero, if another thread has consumed the wake-up.
@@ -408,6 +408,8 @@ mod tests {
         });
         assert!(!readers.clients.state().queue.is_empty());
         completed(&readers, &mut results, 100);
+        // A thread that was woken for those reads may not have run yet, and would be counted below.
+        drive(&readers, || readers.clients.state().awake == 0);
         let gate = disk.gate.write();
         readers.submit(reads(HANGING..HANGING + 100, false));
         drive(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));

@@ -3,8 +3,9 @@
 //!
 //! These are estimates from the last reports of the nodes. Nothing here decides anything.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
 use quorate_wire::BucketInfo;
 
@@ -24,14 +25,14 @@ pub(super) struct PlanWarnings<'a> {
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
     pub(super) down: BTreeSet<NodeId>,
-    pub(super) reports: &'a BTreeMap<NodeId, Progress>,
+    pub(super) reports: &'a LiteMap<NodeId, Progress>,
     pub(super) name: &'a dyn Fn(NodeId) -> String,
 }
 
 /// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported.
 pub(super) fn replica_bytes(
     plan: &Plan,
-    reports: &BTreeMap<NodeId, Progress>,
+    reports: &LiteMap<NodeId, Progress>,
     holder: NodeId,
 ) -> u64 {
     let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
@@ -96,7 +97,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         }
         let kinds = [
             ("all keys of", gone),
-            ("the majority of the strong keys of", stopped),
+            ("the quorum for the strong keys of", stopped),
             ("(once other nodes restart) the strong keys of", fragile),
             ("its newest writes to", newest),
         ];
@@ -105,14 +106,14 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
             .map(|(what, names)| format!("{what} {}", names.join(", ")))
             .collect();
         if has_the_majority {
-            lost.push("the majority that changes the ring and the buckets".to_owned());
+            lost.push("the quorum for ring and bucket changes".to_owned());
         }
         let lost = if lost.is_empty() {
             "nothing".to_owned()
         } else {
             lost.join("; ")
         };
-        format!("losing {site} takes {lost}")
+        format!("losing {site} takes away {lost}")
     };
     ring.sites()
         .filter(|_| ring.has_several_sites())
@@ -138,7 +139,7 @@ impl PlanWarnings<'_> {
             let owners = self.old.partition_owners(Partition(*at), placement);
             owners.iter().all(|owner| self.plan.dead.contains(owner))
         };
-        let mut names: BTreeMap<Placement, Vec<&str>> = BTreeMap::new();
+        let mut names: LiteMap<Placement, Vec<&str>> = LiteMap::new();
         for bucket in self.buckets {
             names
                 .entry(bucket.placement())
@@ -168,8 +169,8 @@ impl PlanWarnings<'_> {
         };
         let lost = |site| {
             format!(
-                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, \
-                 unless they have reached another site"
+                "site {site} is removed as dead: writes that it acknowledged with sites = 1 are \
+                 lost, unless they were replicated to another site"
             )
         };
         self.old.sites().filter(is_dead).map(lost).collect()
@@ -177,7 +178,7 @@ impl PlanWarnings<'_> {
 
     /// Warns about nodes that get more data than they have room for.
     fn disk_space_warnings(&self) -> Vec<String> {
-        let mut gets: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut gets: LiteMap<NodeId, u64> = LiteMap::new();
         for step in &self.plan.moves {
             *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
         }
@@ -191,7 +192,9 @@ impl PlanWarnings<'_> {
                 let name = (self.name)(node);
                 let has = free(&node) >> 20;
                 let gets = bytes >> 20;
-                format!("{name} gets about {gets} MiB and has {has} MiB free: give it less weight")
+                format!(
+                    "{name} will receive about {gets} MiB and has {has} MiB free: lower its weight"
+                )
             })
             .collect()
     }
@@ -217,8 +220,8 @@ impl PlanWarnings<'_> {
         let named: Vec<String> = named.collect();
         (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
             format!(
-                "these buckets keep their number of replicas, however many nodes there are: {}. For \
-                 more: quorate bucket set BUCKET --n N",
+                "adding nodes does not raise the replication factor of these buckets: {}. To \
+                 raise it: quorate bucket set BUCKET --n N",
                 named.join(", ")
             )
         })
@@ -250,7 +253,7 @@ impl PlanWarnings<'_> {
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{what} of bucket {name} fail in {short} partitions while data moves: they \
-                     need w={w} of the old and of the new owners"
+                     need w={w} from both the old and the new owners"
                 ));
             }
         }
@@ -361,7 +364,7 @@ mod tests {
     fn a_disk_that_is_too_small_is_named() {
         let found = warnings(&[], 130 << 20, 2);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("n4 gets about 120 MiB and has 130 MiB free"));
+        assert!(found[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
     }
 
     #[test]

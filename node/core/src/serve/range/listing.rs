@@ -11,9 +11,10 @@
 //! A listing *with values* asks only a quorum: one owner for its records, the others for digests. It merges
 //! nothing. A key has values only if its copies agree; the client reads the others, which repairs them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{Buf as _, Bytes};
+use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
 use quorate_wire::{ErrorBody, ErrorCode, FoundItem, KeyItem, KeysReply, KeysRequest, Response};
@@ -112,7 +113,7 @@ impl ListingOp {
         check_quorum("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
         if !(1..=KEYS_PAGE_MAX).contains(&request.limit) {
             return Err(invalid(format!(
-                "limit is 1 to {KEYS_PAGE_MAX}, not {}",
+                "limit must be 1 to {KEYS_PAGE_MAX}, not {}",
                 request.limit
             )));
         }
@@ -255,7 +256,8 @@ impl ListingOp {
         self.position = match merged.stop.as_ref().map(RecordKey::parse) {
             Some(Some(stop)) => stop,
             Some(None) => {
-                let message = "a replica has sent a damaged page; list again from the last cursor";
+                let message =
+                    "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
             None if self.last == self.last_token() => return self.reply_with_page(cx, None),
@@ -277,7 +279,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         key: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &BTreeMap<NodeId, RangePage>,
+        pages: &LiteMap<NodeId, RangePage>,
     ) {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let mut merged = VersionSet::default();
@@ -321,7 +323,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         record: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &BTreeMap<NodeId, RangePage>,
+        pages: &LiteMap<NodeId, RangePage>,
     ) {
         let quorum = self.quorum(
             cx,
@@ -405,7 +407,8 @@ impl ListingOp {
             .flat_map(|quorum| quorum.missing(has_answered));
         let silent: BTreeSet<NodeId> = silent.collect();
         let message = format!(
-            "too few replicas of bucket {:?} answered in time, r={} needed (no usable answer from {})",
+            "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
+             from {})",
             self.bucket.info.name,
             self.request.r.unwrap_or(self.bucket.info.r),
             cx.cluster.names(silent).join(", "),

@@ -15,7 +15,6 @@ use std::{
     sync::Arc,
 };
 
-use age::DecryptError;
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
 use quorate_wire::ErrorCode;
 
@@ -69,8 +68,8 @@ impl Folder {
             folder.suffix = "";
             if keys.decrypts() && folder.has_manifest()? {
                 note(&format!(
-                    "warning: {} is not encrypted, so --identity is not used for it; if it was made with \
-                     recipients, somebody has replaced it",
+                    "warning: {} is not encrypted, so --identity is ignored; if you created this \
+                     backup with encryption, somebody has replaced it",
                     folder.name
                 ));
             }
@@ -89,14 +88,15 @@ impl Folder {
             (
                 "",
                 ENCRYPTED,
-                "is encrypted; continue it with its recipients and --identity, or choose a new directory",
+                "is encrypted; resume it with the same recipients and --identity, or choose a new \
+                 directory",
             )
         };
         let folder = Self::new(target, keys, other)?;
         let lock = folder.lock()?;
         if folder.has_manifest()? {
             return Err(Failure::usage(format!(
-                "{} has a backup that {kind}",
+                "{} already contains a backup that {kind}",
                 folder.name
             )));
         }
@@ -200,7 +200,7 @@ impl Folder {
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
-                "{} has other files, such as {other:?}; choose a new directory",
+                "{} contains other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
             _ => Ok(()),
@@ -241,27 +241,11 @@ impl Folder {
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
         match read.map_err(|error| self.trouble(file, &error))? {
-            Some(bytes) if self.suffix == ENCRYPTED => self.decrypt(file, &bytes).map(Some),
+            Some(bytes) if self.suffix == ENCRYPTED => {
+                self.keys.decrypt(&self.path_of(file), &bytes).map(Some)
+            }
             plain => Ok(plain),
         }
-    }
-
-    fn decrypt(&self, stored: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
-        let at = self.path_of(stored);
-        if !self.keys.decrypts() {
-            return Err(Failure::usage(format!(
-                "{at} is encrypted; give a private key with --identity FILE"
-            )));
-        }
-        self.keys.decrypt(bytes).map_err(|error| {
-            if matches!(error, DecryptError::NoMatchingKeys) {
-                Failure::usage(format!(
-                    "{at} is encrypted to other keys than those of --identity"
-                ))
-            } else {
-                Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
-            }
-        })
     }
 
     /// Writes a file atomically and durably. Returns the number of bytes stored.
@@ -322,7 +306,9 @@ impl Folder {
             }
         };
         if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
-            return Err(Failure::usage(format!("{name:?} is not beside it")));
+            return Err(Failure::usage(format!(
+                "{name:?} does not name a backup in the same parent directory"
+            )));
         }
         Self::open(&path, &self.keys)
     }
@@ -350,7 +336,7 @@ fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
         Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
         Ok(_) | Err(_) => Err(io::Error::other(
-            "it is a link or a special file, which no backup has",
+            "expected a regular file, but found a link or a special file",
         )),
     }
 }
@@ -386,8 +372,8 @@ fn objects(url: &str) -> Result<Files, Failure> {
 #[cfg(not(feature = "object-store"))]
 fn objects(url: &str) -> Result<Files, Failure> {
     Err(Failure::usage(format!(
-        "{url}: this binary was built without object stores (feature `object-store`); back up to a \
-         directory, and copy that"
+        "{url}: {}",
+        quorate_server::config::build::missing_feature("object stores", "object-store")
     )))
 }
 

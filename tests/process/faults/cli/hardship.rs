@@ -1,0 +1,269 @@
+//! Problems in the environment of a node: its log, file limits, volumes, address and certificates.
+
+use std::{
+    fs::{self, OpenOptions},
+    net::TcpStream,
+    process::{Child, Command, Stdio},
+};
+
+use quorate_harness::{Dev, ended, quorate, run_in, signal, wait_until};
+use serde_json::Value;
+
+/// Starts a node of a dev cluster as a child of the test, with its log sent to `log`.
+fn serve(dev: &Dev, number: u16, log: Stdio) -> Child {
+    let config = format!("quorate-dev/node{number}/node.toml");
+    let mut serve = dev.command(&["serve", "--config", &config]);
+    let serve = serve.env("QUORATE_LOG", "trace").stdin(Stdio::null());
+    serve.stdout(Stdio::null()).stderr(log).spawn().unwrap()
+}
+
+#[test]
+fn a_log_that_cannot_be_written_costs_log_lines_only() {
+    let dev = Dev::start();
+    for number in 1..=3 {
+        dev.node("stop", number);
+    }
+    let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
+    let mut nodes = [
+        serve(&dev, 1, full.into()),
+        serve(&dev, 2, Stdio::piped()),
+        serve(&dev, 3, Stdio::piped()),
+    ];
+    // The pipe of n2's log is closed. The pipe of n3's log stays open, but nobody reads it.
+    drop(nodes[1].stderr.take());
+    for number in 1..=3 {
+        wait_until("the node listens", || {
+            TcpStream::connect(dev.ports.http(number))
+        });
+        // The node is running already, so this only waits until it is ready.
+        dev.node("start", number);
+    }
+    for child in &nodes {
+        signal(child.id(), "HUP");
+    }
+    for number in 0..100 {
+        dev.ok(&["put", "default", &number.to_string(), "v", "--w", "3"]);
+    }
+    for child in &mut nodes {
+        signal(child.id(), "TERM");
+        assert_eq!(child.wait().unwrap().code(), Some(0));
+    }
+}
+
+#[test]
+fn a_low_limit_of_open_files_is_raised_or_named() {
+    let dev = Dev::start();
+    dev.node("stop", 1);
+    let serve = |limit: &str| {
+        let mut shell = Command::new("sh");
+        let binary = quorate().display();
+        let text = format!(
+            "ulimit {limit} 64; exec {binary} --output json serve --config node1/node.toml"
+        );
+        shell.args(["-c", &text]).current_dir(dev.path(""));
+        shell.stderr(Stdio::null());
+        shell
+    };
+    let refused = ended(&serve("-n").output().unwrap());
+    assert_eq!(refused.exit, 1);
+    let message = refused.json["error"]["message"].as_str().unwrap();
+    assert!(message.contains("may open 64 files"), "{message}");
+
+    let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
+    // Until the shell has become the node, `dev node start` does not find it, and would start another one.
+    wait_until("the node listens", || {
+        TcpStream::connect(dev.ports.http(1)).is_ok()
+    });
+    dev.node("start", 1);
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    signal(raised.id(), "TERM");
+    assert_eq!(raised.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
+    let dev = Dev::of(1);
+    dev.ok(&["put", "default", "k", "v"]);
+    dev.ok(&["dev", "stop"]);
+    fs::rename(dev.path("node1/data"), dev.path("volume")).unwrap();
+    let serve = ["serve", "--config", "quorate-dev/node1/node.toml"];
+    let refused = dev.refused(1, "internal", &serve);
+    let message = refused.json["error"]["message"].as_str().unwrap();
+    assert!(message.contains("is the volume mounted?"), "{message}");
+
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    fs::rename(dev.path("volume"), dev.path("node1/data")).unwrap();
+    dev.node("start", 1);
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+
+    // The node's data is gone, so the operator must confirm the loss by removing the marker file
+    // `node.joined`.
+    dev.node("stop", 1);
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    fs::remove_file(dev.path("node1/node.joined")).unwrap();
+    dev.node("start", 1);
+    assert_eq!(dev.run(&["get", "default", "k"]).exit, 3);
+}
+
+#[test]
+fn a_fresh_cluster_has_the_ports_of_the_old_one() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v"]);
+    dev.ok(&["dev", "--fresh", "--detach"]);
+    let status = dev.ok(&["cluster", "status"]);
+    assert_eq!(status.json["nodes"][0]["address"], *dev.address(1));
+    assert_eq!(dev.run(&["get", "default", "k"]).exit, 3);
+}
+
+#[test]
+fn a_node_without_its_data_remembers_whom_to_ask() {
+    let dev = Dev::start();
+    let config = dev.path("node2/node.toml");
+    let record = dev.path("node2/node.joined");
+    wait_until("the addresses are recorded", || {
+        let text = fs::read_to_string(&record).unwrap_or_default();
+        text.contains(&*dev.address(3))
+    });
+    dev.node("stop", 2);
+    // Remove the list of members, as in a node that was started with `--bootstrap` or `--join`.
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, text.split("[[members]]").next().unwrap()).unwrap();
+    fs::remove_dir_all(dev.path("node2/data")).unwrap();
+    dev.node("start", 2);
+    dev.insist(&["put", "default", "k", "v", "--w", "3"]);
+}
+
+#[test]
+fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
+    let dev = Dev::start();
+    let config = dev.path("node2/node.toml");
+    let listed = fs::read_to_string(&config).unwrap();
+    let old = dev.address(2);
+    let new = dev.address(4);
+    let moved = listed.replacen(&old, &new, 1);
+    for (text, address) in [(&moved, &new), (&listed, &old)] {
+        dev.node("stop", 2);
+        fs::remove_dir_all(dev.path("node2/data")).unwrap();
+        fs::write(&config, text).unwrap();
+        dev.node("start", 2);
+        dev.insist(&["put", "default", "k", "v", "--w", "3"]);
+        let status = dev.ok(&["cluster", "status"]);
+        assert_eq!(status.json["nodes"][1]["address"], **address);
+    }
+}
+
+#[test]
+fn certificates_end_are_warned_of_and_renewed() {
+    let dev = Dev::start();
+    let row = || dev.ok(&["cluster", "status"]).json["nodes"][0].clone();
+    let expires = |json: &Value| json["certificate_expires"].as_str().map(str::to_owned);
+    wait_until("the end is told", || expires(&row()).is_some());
+    let at = dev.path("");
+    let renew = ["tls", "renew", "--ca", "ca", "node1/tls"];
+    let renewed = run_in(&at, &[&renew[..], &["--expires", "5d"]].concat());
+    assert_eq!(renewed.exit, 0, "{}", renewed.json);
+    let end = renewed.json["expires"].as_str().unwrap().to_owned();
+    signal(dev.pid(1).unwrap(), "HUP");
+    wait_until("the new end is told", || {
+        expires(&row()).as_ref() == Some(&end)
+    });
+    let table = dev.plain(&["cluster", "status"]).output().unwrap();
+    let table = String::from_utf8(table.stdout).unwrap();
+    assert!(
+        table.contains("a certificate of n1 expires in 4 days"),
+        "{table}"
+    );
+
+    // No certificate expires later than that of its CA, so the CA is renewed first.
+    let authority = run_in(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
+    assert_eq!(authority.exit, 0, "{}", authority.json);
+    let renewed = run_in(&at, &renew);
+    assert_eq!(renewed.json["expires"], authority.json["expires"]);
+    dev.node("stop", 1);
+    dev.node("start", 1);
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+}
+
+#[test]
+fn a_node_that_has_left_is_not_missed() {
+    let dev = Dev::start();
+    let names = || {
+        let status = dev.ok(&["cluster", "status"]);
+        let nodes = status.json["nodes"].as_array().unwrap().iter();
+        nodes
+            .map(|node| format!("{} {}", node["name"], node["state"]).replace('"', ""))
+            .collect::<Vec<_>>()
+    };
+    dev.ok(&["dev", "add"]);
+    dev.change_ring(&["join", "n4"]);
+    dev.change_ring(&["leave", "n4"]);
+    let three = ["n1 up", "n2 up", "n3 up"];
+    assert_eq!(names(), three);
+    dev.change_ring(&["weight", "n1", "2"]);
+    assert_eq!(names(), three, "while it runs");
+    dev.node("stop", 4);
+    dev.change_ring(&["weight", "n1", "1"]);
+    assert_eq!(names(), three, "after its end");
+    // Without its data the node asks to join again.
+    fs::remove_dir_all(dev.path("node4/data")).unwrap();
+    dev.node("start", 4);
+    wait_until("it waits for a place", || {
+        names().get(3).is_some_and(|row| row == "n4 joining")
+    });
+}
+
+#[test]
+fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
+    let dev = Dev::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    let states = || {
+        let status = dev.ok(&["cluster", "status"]).json;
+        let nodes = status["nodes"].as_array().unwrap().iter();
+        let state = |node: &Value| node["state"].as_str().unwrap().to_owned();
+        nodes.map(state).collect::<Vec<_>>()
+    };
+    wait_until("n2 and n3 are down", || states() == ["up", "down", "down"]);
+    for lost in ["n2", "n3"] {
+        dev.ok(&["ring", "stage", "remove", lost, "--dead"]);
+    }
+    let plan = dev.ok(&["ring", "plan"]).json;
+    let digest = plan["digest"].as_str().unwrap();
+    let commit = format!("quorate ring commit --force dev {digest}");
+    assert_eq!(plan["commit"], commit);
+    dev.refused(5, "unavailable", &["ring", "commit", digest]);
+    let forced = dev.ok(&["ring", "commit", "--force", "dev", digest]).json;
+    let next = plan["epoch"].as_u64().unwrap() + 1_001;
+    assert_eq!(forced["epoch"], next, "the answer is about the new ring");
+    dev.ok(&["ring", "wait"]);
+    assert_eq!(states(), ["up"]);
+    assert_eq!(dev.ok(&["get", "default", "k", "--r", "1"]).values(), ["v"]);
+
+    dev.node("start", 2);
+    dev.insist(&["ring", "stage", "join", "n2"]);
+    wait_until("n2 has given away what it held", || dev.commit().result());
+    dev.ok(&["ring", "wait"]);
+    assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
+}
+
+/// After the second change, no configuration names the node, and it still takes itself for a member.
+#[test]
+fn a_node_that_was_given_up_long_ago_can_join_again() {
+    let dev = Dev::of(4);
+    dev.wait_until_settled();
+    dev.ok(&["put", "default", "key", "v", "--w", "3"]);
+    dev.node("kill", 4);
+    dev.change_ring(&["remove", "n4", "--dead"]);
+    dev.change_ring(&["weight", "n1", "2"]);
+    dev.node("start", 4);
+    let join = ["ring", "stage", "join", "n4"];
+    wait_until("n4 has asked to join", || dev.through(1, &join).result());
+    let plan = dev.through(1, &["ring", "plan"]).json;
+    let commit = ["ring", "commit", plan["digest"].as_str().unwrap()];
+    wait_until("n4 is empty", || dev.through(1, &commit).result());
+    let waited = dev.through(1, &["ring", "wait", "--timeout", "4m"]);
+    waited.result().unwrap();
+    let got = dev.through(4, &["get", "default", "key", "--r", "3"]);
+    assert_eq!(got.values(), ["v"]);
+}

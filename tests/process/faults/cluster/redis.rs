@@ -1,0 +1,196 @@
+//! Redis clients work while nodes are killed, paused and restarted. Every command that was answered
+//! must have taken effect exactly once.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use quorate_harness::{
+    Dev, WAIT_MAX,
+    redis::{Redis, begins},
+    wait_until,
+};
+use serde_json::{Value, json};
+
+const CLIENTS: u16 = 6;
+/// Longer than the node's own timeout for a command, so that the node's error arrives first.
+const READ_TIMEOUT: Duration = Duration::from_secs(7);
+
+#[derive(Default)]
+struct RedisHistory {
+    /// The results of the increments that were answered.
+    sums: Vec<u64>,
+    unknown_sums: u64,
+    /// Each element that was sent to the list, and whether its push was acknowledged.
+    pushed: Vec<(String, bool)>,
+}
+
+/// Increments a counter and pushes to a list until `stop` is set. After an unknown outcome, the
+/// client moves to the next node.
+fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> RedisHistory {
+    let mut told = RedisHistory::default();
+    let mut connection = None;
+    let mut turn = usize::from(client);
+    let deadline = Instant::now() + WAIT_MAX;
+    // A slow machine needs longer than the faults last to produce enough history.
+    while !stop.load(Ordering::Relaxed) || (told.sums.len() < 20 && Instant::now() < deadline) {
+        let Some(open) = &mut connection else {
+            turn += 1;
+            connection = Redis::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
+            continue;
+        };
+        let element = format!("{client}.{}", told.pushed.len());
+        let sum = open.try_ask("INCR visits");
+        let pushed = open.try_ask(&format!("RPUSH log {element}"));
+        let is_unknown = |answer: &Option<Value>| {
+            answer
+                .as_ref()
+                .is_none_or(|answer| begins(answer, "-UNKNOWN"))
+        };
+        told.sums.extend(sum.as_ref().and_then(Value::as_u64));
+        told.unknown_sums += u64::from(is_unknown(&sum));
+        if pushed.as_ref().is_some_and(Value::is_u64) {
+            told.pushed.push((element, true));
+        } else {
+            // Record a failed push too, because the name of the next element is derived from the length of
+            // `pushed`.
+            let certain = !is_unknown(&pushed);
+            told.pushed.push((element, false));
+            if !certain {
+                connection = None;
+            }
+        }
+    }
+    told
+}
+
+#[test]
+fn what_redis_clients_are_told_has_happened_once() {
+    let dev = Dev::of(3);
+    let token = dev.token();
+    let addresses: Vec<_> = (1..=3).map(|number| dev.ports.redis(number)).collect();
+    let stop = Arc::new(AtomicBool::new(false));
+    let threads: Vec<_> = (0..CLIENTS)
+        .map(|client| {
+            let addresses = addresses.clone();
+            let token = token.clone();
+            let stop = Arc::clone(&stop);
+            thread::spawn(move || work(&addresses, &token, client, &stop))
+        })
+        .collect();
+    for (fault, end, node) in [
+        ("kill", "start", 1),
+        ("pause", "resume", 2),
+        ("kill", "start", 3),
+    ] {
+        thread::sleep(Duration::from_millis(700));
+        dev.node(fault, node);
+        thread::sleep(Duration::from_millis(700));
+        dev.node(end, node);
+    }
+    stop.store(true, Ordering::Relaxed);
+    let told: Vec<RedisHistory> = threads
+        .into_iter()
+        .map(|t| t.join().expect("it ends"))
+        .collect();
+
+    let mut connection = Redis::ready(&dev, 1);
+    let sum: u64 = connection
+        .ask("GET visits")
+        .as_str()
+        .unwrap()
+        .parse()
+        .expect("a number");
+    let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
+    let answered = sums.len();
+    let unknown = told.iter().map(|t| t.unknown_sums).sum::<u64>();
+    sums.sort_unstable();
+    sums.dedup();
+    assert_eq!(
+        sums.len(),
+        answered,
+        "two increments were told the same sum"
+    );
+    let possible = answered as u64..=answered as u64 + unknown;
+    assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
+
+    let mut held = BTreeMap::new();
+    let log: Vec<String> = serde_json::from_value(connection.ask("LRANGE log 0 -1")).unwrap();
+    for element in log {
+        *held.entry(element).or_insert(0) += 1;
+    }
+    for (element, certain) in told.into_iter().flat_map(|told| told.pushed) {
+        let count = held.remove(&element).unwrap_or(0);
+        assert!(
+            count == 1 || (count == 0 && !certain),
+            "{element}: {count} times"
+        );
+    }
+    assert!(held.is_empty(), "nobody pushed {held:?}");
+    assert!(answered > 100, "only {answered} increments were answered");
+}
+
+#[test]
+fn half_a_command_cannot_fill_the_memory_of_a_node() {
+    const WORDS: usize = 400;
+    let dev = Dev::of(1);
+    let value = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}");
+    for (begin, more) in [("*1000000\r\n$4\r\nMGET", &value), ("MULTI", &set)] {
+        let mut connection = Redis::open(&dev, 1);
+        let mut result = connection.write(&format!("{begin}\r\n"));
+        for _ in 0..WORDS {
+            result = result.and_then(|()| connection.write(more));
+        }
+        result.expect_err("the node has closed the connection");
+    }
+    let mut other = Redis::open(&dev, 1);
+    assert_eq!(other.ask("PING"), "+PONG");
+}
+
+#[test]
+fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
+    const CLIENTS: usize = 8;
+    let dev = Dev::of(1);
+    let mut other = Redis::open(&dev, 1);
+    let value = "x".repeat(1_000_000);
+    assert_eq!(other.ask(&format!("SET k {value}")), "+OK");
+    let before = dev.memory(1);
+    let mut clients = Vec::new();
+    for _ in 0..CLIENTS {
+        let mut client = Redis::open(&dev, 1);
+        client.write(&"GET k\r\n".repeat(200)).expect("it reads on");
+        clients.push(client);
+    }
+    // The clients hold back their reads. A node without backpressure would buffer the answers meanwhile.
+    thread::sleep(Duration::from_secs(2));
+    let grown = dev.memory(1).saturating_sub(before);
+    assert!(grown < 400 << 20, "{grown} bytes for answers of 1.6 GB");
+    assert_eq!(other.ask("PING"), "+PONG", "others are served");
+}
+
+#[test]
+fn a_command_that_computes_for_minutes_stops_nobody_else() {
+    let dev = Dev::of(1);
+    let open = || Redis::open(&dev, 1);
+    let mut slow = open();
+    let long = "a".repeat(4_000_000);
+    assert_eq!(slow.ask(&format!("SADD s {long}")), 1);
+    let idle = dev.cpu_time(1);
+    slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..60_000]));
+    wait_until("the node computes", || {
+        dev.cpu_time(1) > idle + Duration::from_millis(200)
+    });
+    let mut other = open();
+    assert_eq!(other.ask("INCR k"), 1);
+    assert_eq!(other.ask("MULTI"), "+OK");
+    assert_eq!(other.ask("MGET k"), "+QUEUED");
+    assert_eq!(other.ask("EXEC"), json!([["1"]]), "MGET answers an array");
+}
