@@ -289,7 +289,7 @@ fn two_who_make_one_bucket_do_not_both_make_it() {
                 .exit;
             (exit, n)
         };
-        let mut told = std::thread::scope(|scope| {
+        let mut told = thread::scope(|scope| {
             let other = scope.spawn(|| make(2, "1"));
             [make(1, "3"), other.join().unwrap()]
         });

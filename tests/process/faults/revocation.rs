@@ -1,6 +1,6 @@
 //! Certificates that are revoked or expire while their connections are open.
 
-use std::{fs, io::BufRead as _};
+use std::fs;
 
 use quorate_client::{Client, ErrorCode};
 use quorate_harness::{Dev, WAIT_MAX, signal, wait_until, words};
