@@ -308,7 +308,7 @@ mod tests {
             };
             (NodeId::of_name(name), progress)
         };
-        let reports = ["n1", "n2", "n3", "n4"].map(report).into();
+        let reports = ["n1", "n2", "n3", "n4"].map(report).into_iter().collect();
         let bucket = BucketInfo {
             name: "b".to_owned(),
             n,

@@ -47,7 +47,7 @@ fn only_the_first_reply_of_a_node_that_was_asked_counts() {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
     assert!(gather.pending().eq([node(3)]));
-    assert_eq!(gather.take_answers(), [(node(2), 7)].into());
+    assert_eq!(gather.take_answers(), LiteMap::from_iter([(node(2), 7)]));
 }
 
 #[test]
