@@ -15,7 +15,6 @@ mod readme;
 mod redis;
 mod refusals;
 mod releases;
-mod swap;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 

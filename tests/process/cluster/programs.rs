@@ -2,17 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::blocking;
-use quorate_harness::{Dev, example, wait_until};
+use quorate_client::{Client, blocking};
+use quorate_harness::{Dev, WAIT_MAX, ended, example, wait_until};
 
 #[test]
 fn a_program_without_async_writes_reads_lists_and_deletes() {
     let dev = Dev::shared_with("blocking");
-    let client = blocking::Client::connect(&dev.profile()).expect("connects");
+    // A loaded machine needs more than the default timeout for 300 writes at once.
+    let builder = Client::builder(&dev.profile()).timeout(WAIT_MAX);
+    let client = blocking::Client::connect_with(builder).expect("connects");
     let bucket = client.bucket("blocking");
     let items = (0..300).map(|n| (format!("k{n}"), n.to_string()));
     let written = client.wait(bucket.put_many(items).send());
-    assert!(written.iter().all(Result::is_ok));
+    for result in written {
+        result.unwrap();
+    }
     let got = client.wait(bucket.get_many((0..300).map(|n| format!("k{n}"))).send());
     for (n, got) in got.into_iter().enumerate() {
         assert_eq!(got.unwrap().json().unwrap(), Some(n));
@@ -94,7 +98,11 @@ fn the_examples_work() {
         ["eggs", "milk"]
     );
     assert_eq!(run(&dev, "cart", &["anna", "tea"]), ["eggs", "milk", "tea"]);
-    assert_eq!(run(&dev, "listing", &[]).len(), 1_500);
+    // This example sends a large batch with the default timeout, and is safe to repeat if that expires.
+    let listed = wait_until("the batch is written and listed", || {
+        ended(&dev.program(example("listing")).output().unwrap()).result()
+    });
+    assert_eq!(listed.as_str().unwrap().lines().count(), 1_500);
     let lines = run(&dev, "lock", &[]);
     let turns = lines.chunks(2).map(|turn| {
         let token = turn[0].strip_suffix(" begins").expect("a turn begins");

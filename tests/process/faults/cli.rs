@@ -11,3 +11,4 @@ mod loads;
 mod lock;
 mod process;
 mod stolen;
+mod swap;

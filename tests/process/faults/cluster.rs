@@ -11,6 +11,7 @@ mod operator;
 mod redis;
 mod redis_bounds;
 mod redis_failover;
+mod redis_pages;
 mod redis_relay;
 mod redis_writes;
 mod restart;
