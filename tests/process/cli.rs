@@ -419,14 +419,15 @@ fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
 
 #[test]
 fn a_file_is_imported_exported_and_typed_line_by_line() {
-    let dev = Dev::shared_with("lines");
+    // Bursts of requests would delay the other tests on the shared cluster.
+    let dev = Dev::of(1);
     let line = |n: usize| format!("{{\"id\":\"k{n}\",\"text\":\"«{n}»\"}}\n");
     let text: String = (0..300).map(line).collect();
     let file = dev.dir.path().join("lines.jsonl");
     fs::write(&file, &text).unwrap();
     let args = [
         "import",
-        "lines",
+        "default",
         file.to_str().unwrap(),
         "--format",
         "jsonl",
@@ -440,30 +441,30 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
             (&300.into(), &0.into())
         );
     }
-    let exported = dev.output(&["export", "lines"]).stdout;
+    let exported = dev.output(&["export", "default"]).stdout;
     let exported = std::str::from_utf8(&exported).unwrap();
     assert_eq!(exported.lines().count(), 300);
     let line = r#"{"key":"k7","siblings":[{"value":"{\"id\":\"k7\",\"text\":\"«7»\"}"}]}"#;
     assert!(exported.lines().any(|exported| exported == line));
     let tsv = dev.feed(
-        &["import", "lines", "-", "--format", "tsv"],
+        &["import", "default", "-", "--format", "tsv"],
         b"a\tb\tc\na\td\n",
     );
     let tsv = ended(&tsv);
     assert_eq!((tsv.exit, &tsv.json["replaced"]), (0, &1.into()));
     assert_eq!(
-        dev.ok(&["get", "lines", "a"]).values(),
+        dev.ok(&["get", "default", "a"]).values(),
         ["d"],
         "the later line counts"
     );
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
-    let refused = ended(&dev.feed(&["import", "lines", "-", "--format", "tsv"], wide));
+    let refused = ended(&dev.feed(&["import", "default", "-", "--format", "tsv"], wide));
     assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));
 
     let said = dev.feed(
         &["shell"],
-        b"put lines s 'two words'\nget lines s\nget lines none\nwhat\n\
-          keys lines --limit 2\n",
+        b"put default s 'two words'\nget default s\nget default none\nwhat\n\
+          keys default --limit 2\n",
     );
     let said: Vec<serde_json::Value> = std::str::from_utf8(&said.stdout)
         .unwrap()

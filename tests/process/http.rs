@@ -406,7 +406,8 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
 
 #[test]
 fn each_operation_of_a_batch_has_its_own_outcome() {
-    let dev = Dev::shared_with("batch");
+    // Bursts of requests would delay the other tests on the shared cluster.
+    let dev = Dev::of(1);
     let web = HttpClient::of(&dev, 1);
     let ask = |operations: Value| {
         let body = json!({ "operations": operations }).to_string();
@@ -415,11 +416,11 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
         answer.json()["results"].as_array().unwrap().clone()
     };
     let results = ask(json!([
-        { "op": "put", "bucket": "batch", "key": "a", "value": "1", "op_id": "07".repeat(16) },
-        { "op": "put", "bucket": "batch", "key_base64": "//8=", "value_base64": "AP8=" },
+        { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },
+        { "op": "put", "bucket": "default", "key_base64": "//8=", "value_base64": "AP8=" },
         { "op": "put", "bucket": "nowhere", "key": "a", "value": "1" },
-        { "op": "put", "bucket": "batch", "value": "1" },
-        { "op": "get", "bucket": "batch", "key": "absent" },
+        { "op": "put", "bucket": "default", "value": "1" },
+        { "op": "get", "bucket": "default", "key": "absent" },
     ]));
     let statuses: Vec<_> = results.iter().map(|one| one["status"].clone()).collect();
     assert_eq!(statuses, [200, 200, 404, 400, 404]);
@@ -428,24 +429,24 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     assert_eq!(results[2]["error"]["code"], "unknown_bucket");
     let context = results[0]["context"].clone();
     let results = ask(json!([
-        { "op": "get", "bucket": "batch", "key": "a" },
-        { "op": "get", "bucket": "batch", "key_base64": "//8=" },
+        { "op": "get", "bucket": "default", "key": "a" },
+        { "op": "get", "bucket": "default", "key_base64": "//8=" },
         // Repeating an operation changes nothing.
-        { "op": "put", "bucket": "batch", "key": "a", "value": "1", "op_id": "07".repeat(16) },
-        { "op": "put", "bucket": "batch", "key": "a", "value": "2", "if_absent": true },
+        { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },
+        { "op": "put", "bucket": "default", "key": "a", "value": "2", "if_absent": true },
     ]));
     assert_eq!(results[3]["status"], 412);
     assert_eq!(results[0]["siblings"][0]["value"], "1");
     assert_eq!(results[1]["siblings"][0]["value_base64"], "AP8=");
     assert_eq!(results[2]["status"], 200);
     let results = ask(json!([
-        { "op": "delete", "bucket": "batch", "key": "a", "context": context },
+        { "op": "delete", "bucket": "default", "key": "a", "context": context },
     ]));
     assert_eq!(results[0]["status"], 200);
-    assert_eq!(web.get("/kv/batch/a", &[]).status, 404);
+    assert_eq!(web.get("/kv/default/a", &[]).status, 404);
 
     let many = |count: usize| {
-        let get = json!({ "op": "get", "bucket": "batch", "key": "a" });
+        let get = json!({ "op": "get", "bucket": "default", "key": "a" });
         let body = json!({ "operations": vec![get; count] }).to_string();
         web.post("/kv/_batch", body.as_bytes())
     };
@@ -453,11 +454,11 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
     assert_eq!(many(1001).status, 400);
     // JSON writes each of these bytes as six, so only two of the values fit into one answer.
     assert!(
-        web.put("/kv/batch/escaped", &vec![1; 1_000_000], &[])
+        web.put("/kv/default/escaped", &vec![1; 1_000_000], &[])
             .status
             < 300
     );
-    let get = json!({"op": "get", "bucket": "batch", "key": "escaped"});
+    let get = json!({"op": "get", "bucket": "default", "key": "escaped"});
     let gets = json!({"operations": vec![get; 3]}).to_string();
     let results = &web.post("/kv/_batch", gets.as_bytes()).json()["results"];
     assert_eq!(results[1]["status"], 200);

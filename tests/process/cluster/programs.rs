@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, blocking};
-use quorate_harness::{Dev, WAIT_MAX, ended, example, wait_until};
+use quorate_harness::{Dev, WAIT_MAX, wait_until};
 
 #[test]
 fn a_program_without_async_writes_reads_lists_and_deletes() {
     let dev = Dev::shared_with("blocking");
-    // A loaded machine needs more than the default timeout for 300 writes at once.
-    let builder = Client::builder(&dev.profile()).timeout(WAIT_MAX);
+    // A burst of 300 requests would delay the other tests on the shared cluster.
+    let builder = Client::builder(&dev.profile())
+        .max_in_flight(8)
+        .timeout(WAIT_MAX);
     let client = blocking::Client::connect_with(builder).expect("connects");
     let bucket = client.bucket("blocking");
     let items = (0..300).map(|n| (format!("k{n}"), n.to_string()));
@@ -75,43 +77,4 @@ fn both_sides_of_a_network_partition_update_one_key_and_lose_nothing() {
         let nodes = siblings.flat_map(|sibling| sibling.json::<Vec<u16>>().unwrap());
         nodes.collect::<BTreeSet<_>>() == [1, 3].into()
     });
-}
-
-/// Runs a program of `client/examples`, and returns the lines that it prints.
-fn run(dev: &Dev, name: &str, arguments: &[&str]) -> Vec<String> {
-    let output = dev
-        .program(example(name))
-        .args(arguments)
-        .output()
-        .expect("it starts");
-    assert!(output.status.success(), "{output:?}");
-    let text = String::from_utf8(output.stdout).expect("text");
-    text.lines().map(str::to_owned).collect()
-}
-
-#[test]
-fn the_examples_work() {
-    let dev = Dev::start();
-    dev.insist(&["bucket", "create", "carts", "--mode", "document"]);
-    assert_eq!(
-        run(&dev, "cart", &["anna", "milk", "eggs"]),
-        ["eggs", "milk"]
-    );
-    assert_eq!(run(&dev, "cart", &["anna", "tea"]), ["eggs", "milk", "tea"]);
-    // This example sends a large batch with the default timeout, and is safe to repeat if that expires.
-    let listed = wait_until("the batch is written and listed", || {
-        ended(&dev.program(example("listing")).output().unwrap()).result()
-    });
-    assert_eq!(listed.as_str().unwrap().lines().count(), 1_500);
-    let lines = run(&dev, "lock", &[]);
-    let turns = lines.chunks(2).map(|turn| {
-        let token = turn[0].strip_suffix(" begins").expect("a turn begins");
-        assert_eq!(turn[1], format!("{token} ends"), "{lines:?}");
-        token.parse::<u64>().expect("a token")
-    });
-    let tokens: Vec<_> = turns.collect();
-    assert!(
-        tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b),
-        "{lines:?}"
-    );
 }

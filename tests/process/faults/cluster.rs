@@ -2,6 +2,7 @@
 
 mod counters;
 mod directories;
+mod examples;
 mod late;
 mod library;
 mod many_keys;

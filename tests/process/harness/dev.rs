@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use crate::{
     command::{Ended, ended, isolated, quorate_in, words},
+    http::HttpClient,
     ports::Ports,
     programs::quorate_bench,
     wait::{WAIT_MAX, wait_until},
@@ -78,6 +79,16 @@ impl Dev {
         up.stdin(dev.watchdog.as_ref().unwrap().delay());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
+        // On a loaded machine, a node may report that it is ready before it has heard from the others.
+        for number in 1..=nodes {
+            wait_until("the nodes have formed a cluster", || {
+                let status = HttpClient::of(&dev, number).get("/v1/status", &[]).json();
+                let mut rows = status["nodes"].as_array().into_iter().flatten();
+                let is_formed = status["cluster"]["epoch"].as_u64() >= Some(2)
+                    && rows.all(|row| row["state"] == "up");
+                is_formed.then_some(()).ok_or(status)
+            });
+        }
         dev
     }
 
@@ -233,7 +244,13 @@ impl Dev {
     pub fn ok(&self, args: &[&str]) -> Ended {
         let mut command = self.command(args);
         command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
-        let ended = ended(&command.output().unwrap());
+        // The limit for opening a connection is fixed. Exit code 5 means that nothing was applied.
+        let ended = wait_until("the command has connected", || {
+            let ended = ended(&command.output().unwrap());
+            let is_late =
+                ended.exit == 5 && ended.json.to_string().contains("no connection within");
+            if is_late { Err(ended) } else { Ok(ended) }
+        });
         assert_eq!(ended.exit, 0, "{args:?}: {}", ended.json);
         ended
     }
