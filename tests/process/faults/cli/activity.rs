@@ -54,12 +54,10 @@ fn a_hot_key_and_a_paused_replica_are_found() {
     let counted = "quorate_bucket_requests_total{bucket=\"carts\",kind=\"read\",outcome=\"ok\"}";
     assert!(metrics(&dev, 1).contains(counted));
 
-    // The first node is no replica of this key, so it forwards the write. The paused node must not be the
-    // first choice for coordinating it.
+    // The first node is no replica of this key, so it forwards the write.
     let key = (0..1_000).map(|number| format!("k{number}")).find(|key| {
         let place = dev.ok(&["ring", "show", "--key", "carts", key]).json;
-        let replicas = place["replicas"].as_array().unwrap();
-        !replicas.contains(&json!("n1")) && replicas[0] != "n3"
+        !place["replicas"].as_array().unwrap().contains(&json!("n1"))
     });
     let key = key.unwrap();
     let put = format!("/kv/carts/{key}?w=3&timeout=2s");
