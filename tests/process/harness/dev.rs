@@ -19,7 +19,7 @@ use crate::{
     http::HttpClient,
     ports::Ports,
     programs::quorate_bench,
-    wait::{WAIT_MAX, wait_until},
+    wait::{WAIT_MAX, wait_until, wait_until_async},
     watchdog::Watchdog,
 };
 
@@ -51,7 +51,7 @@ impl Dev {
             cluster.wait_until_settled();
             cluster
         });
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir_in(&CLUSTER.dir).unwrap();
         symlink(CLUSTER.path(""), dir.path().join("quorate-dev")).unwrap();
         Self {
             dir,
@@ -316,13 +316,17 @@ impl Dev {
 
     /// Connects a client.
     pub async fn client(&self) -> Client {
-        Client::connect(&self.profile()).await.unwrap()
+        let connect = async || Client::connect(&self.profile()).await;
+        wait_until_async("the client has connected", connect).await
     }
 
     /// Connects a client that sends all requests to one node.
     pub async fn pinned(&self, number: u16) -> Client {
-        let builder = Client::builder(&self.profile()).pin(self.address(number));
-        builder.connect().await.unwrap()
+        let builder = || Client::builder(&self.profile()).pin(self.address(number));
+        wait_until_async("the client has connected", async || {
+            builder().connect().await
+        })
+        .await
     }
 
     /// Returns a command that runs any program, such as an example, in the working directory.
