@@ -86,6 +86,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
         let mut story = with_long_timeouts(seed, 1);

@@ -105,6 +105,7 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_removed_node_stays_out_until_it_is_staged_and_then_delivers_its_records() {
     const KEYS: usize = 40;
     let mut story = Story::begin(591);

@@ -49,6 +49,7 @@ fn moved(story: &Story) -> u64 {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn one_side_of_a_partition_wrote_a_thousand_keys() {
     let mut story = wide(21);
     let away = story.owner(KEY, 2);
@@ -120,6 +121,7 @@ fn silently_lost_records_come_back() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_rotten_record_is_repaired_without_being_read() {
     for seed in 0..6 {
         let mut story = wide(30 + seed);
@@ -134,6 +136,7 @@ fn a_rotten_record_is_repaired_without_being_read() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn replicas_that_agree_send_each_other_no_key() {
     let mut story = wide(24);
     for key in 0..300 {

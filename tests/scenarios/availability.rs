@@ -43,6 +43,7 @@ fn a_write_goes_to_a_replica_that_has_space() {
 
 /// All replicas of a key die at the same moment, and the failure detector has not noticed yet.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
     for (seed, nodes) in [(510, 5), (511, 6), (512, 7)] {
         for (position, asked) in (0..nodes - 3).enumerate() {

@@ -56,6 +56,7 @@ fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
     for ms in 1..5 {
         let (mut story, puts) = begin(ms);

@@ -57,6 +57,7 @@ fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
 /// Two clients create one bucket at once, with different settings.
 /// One succeeds, and the other learns that the bucket exists.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
         let mut story = with_long_timeouts(370 + seed, 0);
@@ -140,6 +141,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 
 /// The new bucket has more replicas than any other, so the change gets further transfers.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_bucket_is_made_and_used_while_data_moves_but_a_drop_waits() {
     let mut story = with_long_timeouts(378, 1);
     let digest = story.stage(0, &[(Stage::Join, 5)]);
@@ -172,6 +174,7 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_drop_waits() {
 /// starts. The hashes of these records leave the Merkle trees, and the scrub must not report that as
 /// damage.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
     for seed in 380..384 {
         let mut story = with_long_timeouts(seed, 0);
@@ -196,6 +199,7 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
 
 /// A full disk delays the deletion. Once the ring has settled, the operator may switch the node off.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_node_that_leaves_is_not_empty_before_it_has_deleted_a_dropped_bucket() {
     let mut story = with_long_timeouts(384, 0);
     let records = |story: &Story| {

@@ -106,6 +106,7 @@ fn a_request_without_time_is_answered() {
 /// A node is paused while a write is in flight to it. Another node executes the write, and a client
 /// that has read it deletes it. When the first node continues, the value stays deleted.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
     for lww in [false, true] {
         let mut options = Options::calm(51);

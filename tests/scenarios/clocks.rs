@@ -103,6 +103,7 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
 /// An expired value leaves a tombstone. So a replica that missed that value's write does
 /// not bring back older values, whether or not the other replicas have removed the expired value.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn what_an_expired_value_replaced_does_not_come_back() {
     for (seed, away_ms) in [(350, 2_000), (351, 60_000)] {
         let mut options = Options::calm(seed);

@@ -57,6 +57,7 @@ fn page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
     let mut story = with_a_collection(Options::calm(1));
     let items = in_order(&story);
@@ -70,6 +71,7 @@ fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
     let mut story = with_a_collection(Options::calm(2));
     let items = in_order(&story);
@@ -99,6 +101,7 @@ fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
     let mut story = with_a_collection(Options::calm(5));
     let items = in_order(&story);
@@ -132,6 +135,7 @@ fn with_a_worked_off_queue(mut options: Options) -> Story {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_waiter_for_a_prefix_is_woken_by_its_item() {
     let mut story = with_a_collection(Options::calm(5));
     let item = in_order(&story)[7];
@@ -175,6 +179,7 @@ fn changed(story: &mut Story, seen: &QueryReply, timeout_ms: u32) -> Option<Quer
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
     let mut story = with_a_worked_off_queue(Options::calm(7));
     let (short, _) = page(&mut story, false, 2);
@@ -190,6 +195,7 @@ fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_waiter_that_has_no_time_for_all_deleted_items_gets_a_cursor() {
     let mut options = Options::calm(8);
     options.disk.read_mean = 10_000_000;
@@ -218,6 +224,7 @@ fn lose_until_repaired(
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
     let mut options = Options::calm(4);
     options.disk.read_mean = 50_000_000;
@@ -240,6 +247,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
 
 /// The second repair gets ten times as long as the hang, and a rest by the whole hang would be twenty times.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
     let mut story = with_a_collection(Options::calm(6));
     let [victim, other, third] = [0, 1, 2].map(|position| story.owner(0, position));
@@ -276,6 +284,7 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
 /// The leader of a comparison cuts its own records into chunks. So each owner in turn lacks an item, and also
 /// the last one, which lies behind all chunks.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn one_missing_item_is_repaired_without_listing_its_collection() {
     let mut story = with_a_collection(Options::calm(3));
     let items = in_order(&story);
@@ -292,6 +301,7 @@ fn one_missing_item_is_repaired_without_listing_its_collection() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_missed_write_is_repaired_without_reading_its_collection_also_after_a_restart() {
     const MANY: u32 = 8_000;
     let mut options = Options::calm(9);

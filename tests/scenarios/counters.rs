@@ -289,6 +289,7 @@ fn a_node_with_too_many_shards_lets_another_one_count() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
     let mut options = Options::calm(1);
     options.trees.audit_pause = Duration::from_hours(1);

@@ -66,6 +66,7 @@ fn a_small_sibling_does_not_send_the_large_one() {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
     let mut story = Story::begin(2);
     let [a, ..] = owners(&story);

@@ -40,6 +40,7 @@ fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
 
 /// The write lands at every moment between a waiter's request and its first read.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_waiter_needs_its_five_seconds() {
     let mut story = with_long_timeouts(1, 0);
     let mut seen = story.put(story.owner(KEY, 0), KEY, None).1.seen();
@@ -212,6 +213,7 @@ fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
     let mut story = with_long_timeouts(7, HOUR_MS);
     let away = after_a_snapshot(&mut story);
@@ -402,6 +404,7 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
 
 /// Only one owner rings, and the old answer of another one arrives after that.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
     for step in 0..40 {
         let mut story = with_long_timeouts(10, 0);
@@ -423,6 +426,7 @@ fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
 
 /// The link of the only owner with the write is clogged at every moment of a page.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_name_is_read_from_the_owner_that_has_logged_it() {
     for step in 0..40 {
         let mut story = with_long_timeouts(11, HOUR_MS);
@@ -472,6 +476,7 @@ fn the_log_of_a_new_directory_is_read_from_its_beginning() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
     for is_rebuilding in [true, false] {
         let mut story = with_long_timeouts(13, HOUR_MS);
@@ -536,6 +541,7 @@ fn a_record_and_its_entry_reach_the_disk_together() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
     let mut story = with_long_timeouts(16, HOUR_MS);
     let (owners, node) = cast(&story);

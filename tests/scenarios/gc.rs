@@ -65,6 +65,7 @@ fn a_deleted_key_is_forgotten_when_all_owners_agree() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
     let mut story = story(331);
     let c = story.owner(KEY, 2);
@@ -108,6 +109,7 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 
 /// The slow owner still has the tombstone when the others have none, and may give it back to them.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombstone() {
     for slow in 0..3 {
         let mut story = story(339);
@@ -207,6 +209,7 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
 
 /// A write that arrives while the key's tombstone is being collected is not lost.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_meets_its_keys_gc_stays() {
     for (seed, position) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut story = story(seed);
@@ -238,6 +241,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
 
 /// A key that is written across a thousand restarts does not keep a version vector entry per restart.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let mut story = story(335);
     let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
@@ -270,6 +274,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
 /// A node that has left the ring still keeps a hint, and cannot reach the owner.
 /// Meanwhile the value in that hint is deleted.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     let mut options = story(336).world.options;
     options.spare = 1;
@@ -367,6 +372,7 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
 
 /// A node that has missed the removal takes the dead node for one that has left, and tells the others so.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
     let mut options = eager(349);
     options.spare = 1;

@@ -141,6 +141,7 @@ fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
 /// A fallback coordinates a write and delivers its hint, a hundred times, and no
 /// write is lost.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
     let mut story = Story::with(sloppy(105));
     let nodes = owners(&story);

@@ -110,6 +110,7 @@ fn a_stale_context_replaces_only_what_it_had_seen() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_storm_with_lost_answers_applies_a_write_once() {
     for seed in 0..5 {
         let mut options = Options::calm(seed);

@@ -166,6 +166,7 @@ fn a_slow_replica_is_asked_last_and_recovers_its_place() {
 /// A node that reports itself ready can read from a quorum, however slowly the nodes find each
 /// other after all were down.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_node_that_is_ready_answers_reads_of_a_quorum() {
     for seed in 640..660 {
         let mut options = Options::calm(seed);

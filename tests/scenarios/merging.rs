@@ -304,6 +304,7 @@ fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
 
 /// The disk refuses the first of two writes with the same term, and takes the second.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_brings_its_entries_although_an_earlier_one_has_them() {
     for step in 1..20 {
         let mut story = with_a_bucket(Mode::Siblings, false);

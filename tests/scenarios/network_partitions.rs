@@ -48,6 +48,7 @@ fn owners(story: &Story, key: u32) -> [usize; 3] {
 /// During the network partition, every node still reaches one other node. So it accepts every sloppy write,
 /// and answers every read of a key of which it reaches a replica. It never reports any other key as absent.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
     let cuts = [
         between(&[0, 1], &[2, 3, 4, 5]),

@@ -51,6 +51,7 @@ fn a_restored_directory_with_collected_keys_brings_nothing_back() {
 /// A node starts on a data directory from before a garbage collection, and gets a read at once,
 /// before it learns that the directory is old.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_restored_directory_shows_nothing_of_what_was_collected() {
     for pause in [0, 1, 3, 10, 30, 100, 300] {
         let mut story = story(481);
@@ -84,6 +85,7 @@ fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
 
 /// A node that dies while it quarantines its records continues where it stopped.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
         let mut story = story(483);

@@ -139,6 +139,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     let mut options = Options::calm(606);
     options.spare = 1;
@@ -157,6 +158,7 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_join_resumes_within_its_transfers_after_a_restart() {
     let mut options = Options::calm(608);
     options.spare = 1;

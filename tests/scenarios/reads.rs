@@ -45,6 +45,7 @@ fn bytes_of_a_read(full_max: u32, at_owner: bool, r: u8) -> u64 {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_large_value_is_sent_once_or_not_at_all() {
     for (at_owner, where_it_is) in [(true, "an owner"), (false, "another node")] {
         for r in [1, 2, 3] {
@@ -60,6 +61,7 @@ fn a_large_value_is_sent_once_or_not_at_all() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_version_that_the_whole_record_lacks_is_asked_for() {
     for seed in 62..66 {
         let mut story = begin(seed);
@@ -77,6 +79,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
     for slow in [1, 2] {
         let mut story = begin(60);
@@ -115,6 +118,7 @@ fn a_version_that_was_replaced_is_not_asked_for() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_damaged_record_is_read_from_the_others() {
     for seed in 67..71 {
         let mut story = begin(seed);
@@ -129,6 +133,7 @@ fn a_damaged_record_is_read_from_the_others() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_listing_that_is_cut_by_bytes_has_every_key() {
     let mut options = Options::calm(71);
     options.workload.keys = 24;

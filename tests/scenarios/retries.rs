@@ -178,6 +178,7 @@ fn limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_has_one_effect_however_many_writes_came_between() {
     for mode in MODES {
         let mut key = Key::new(mode, 0);
@@ -208,6 +209,7 @@ fn a_retry_has_one_effect_however_many_writes_came_between() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
     for mode in MODES {
         let mut key = Key::new(mode, 0);
@@ -315,6 +317,7 @@ fn a_date_in_the_future_is_refused_with_the_time() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
     for mode in MODES {
         for off_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {

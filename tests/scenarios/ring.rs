@@ -38,6 +38,7 @@ fn use_all(story: &mut Story, through: &[usize]) {
 /// Two nodes join and two leave in one change. Every read shows the write
 /// before it, in each step, through old, new and leaving members.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     let mut story = with_spares(11);
     let all = [0, 1, 2, 3, 4, 5, 6];
@@ -132,6 +133,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
 /// The change waits for a leaving member that dies before it has delivered its
 /// records. It ends when the member returns, or is aborted through any other node.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
     for (seed, comes_back) in [(381, true), (382, false)] {
         let mut story = with_spares(seed);
@@ -166,6 +168,7 @@ fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
 /// The node through which a change was committed dies at any moment. The others continue the
 /// change, or a second commit does, without waiting for that node's return.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
     let mut resumed = 0;
     for after in [0, 1, 2, 3, 4, 6, 8, 12, 20, 50, 100, 200, 400] {
@@ -202,6 +205,7 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
 /// The node through which a change was committed dies. The change can be aborted through any other
 /// node.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_change_is_aborted_through_any_other_node_when_the_first_is_dead() {
     for other in 1..5 {
         let mut story = with_spares(3_750);
@@ -228,6 +232,7 @@ fn a_change_is_aborted_through_any_other_node_when_the_first_is_dead() {
 /// Every node soon reports the end of a change, whichever is asked, and so does a node that has
 /// just restarted.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn every_node_soon_knows_that_a_change_is_over() {
     for seed in 3_800..3_810 {
         let mut story = with_spares(seed);
@@ -322,6 +327,7 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
 /// Only one node knows that a ring change was decided, and that node is cut off. All others restart,
 /// and begin to agree on another change.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
     let mut alone = 0;
     for pause in 4..14 {
@@ -419,6 +425,7 @@ fn join_takes(delay_ms: u64) -> u64 {
 /// Nodes must not mistake long round trips for load: a join between distant zones takes only a few
 /// round trips longer.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn distance_does_not_slow_a_join_down() {
     let near = join_takes(0);
     let far = join_takes(20);
@@ -481,6 +488,7 @@ fn a_leaver_deletes_its_stale_index_entries() {
 
 /// The joiner's store has room for a few of a page's records at a time.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_join_ends_although_the_store_refuses_most_of_each_page() {
     let mut options = Options::calm(33);
     options.spare = 1;
@@ -494,6 +502,7 @@ fn a_join_ends_although_the_store_refuses_most_of_each_page() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_trees_follow_the_size_of_the_ring_and_still_repair() {
     let mut options = Options::calm(12);
     options.spare = 2;

@@ -19,6 +19,7 @@ fn out_of_reach(story: &Story, by: usize) -> usize {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_idle_node_costs_about_the_same_among_forty_as_among_ten() {
     let [small, large] =
         [10, 40].map(|nodes| Story::with(Options::large(700, nodes, 0)).idle_cost());
@@ -27,6 +28,7 @@ fn an_idle_node_costs_about_the_same_among_forty_as_among_ten() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_tenth_of_the_members_is_replaced_under_load() {
     let mut story = Story::with(Options::large(701, NODES, 3));
     story.replace_members();
@@ -36,6 +38,7 @@ fn a_tenth_of_the_members_is_replaced_under_load() {
 
 /// Gossip needs much longer to declare most members down, because a node that nobody answers doubts itself.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_idle_node_soon_notices_that_it_is_cut_off_from_all_and_that_they_are_back() {
     let mut story = Story::with(Options::large(702, NODES, 0));
     story.wait(40_000);
@@ -49,6 +52,7 @@ fn an_idle_node_soon_notices_that_it_is_cut_off_from_all_and_that_they_are_back(
 
 /// Each further peer costs two handshakes, which a slow node can afford least.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_short_silence_of_one_node_does_not_connect_it_to_all_others() {
     let mut story = Story::with(Options::large(706, 2 * NODES, 0));
     story.wait(60_000);
@@ -69,6 +73,7 @@ fn a_short_silence_of_one_node_does_not_connect_it_to_all_others() {
 
 /// Gossip reaches the replica through others, so only heartbeats can tell.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
     let mut story = Story::with(Options::large(703, NODES, 0));
     story.wait(40_000);
@@ -93,6 +98,7 @@ fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_time_follows_clocks_that_are_all_corrected() {
     const HOUR_MS: i64 = 3_600_000;
     let mut story = Story::with(Options::large(704, NODES, 0));
@@ -125,6 +131,7 @@ fn bystanders(story: &mut Story) -> Vec<usize> {
 
 /// The node returns with the old ring, whose owners must not give it an old value.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up() {
     let mut options = Options::large(705, NODES, 1);
     options.sloppy = false;
@@ -166,6 +173,7 @@ fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up(
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_change_waits_for_a_former_owner() {
     let mut story = Story::with(Options::large(706, NODES, 0));
     let leaver = story.owner(KEY, 0).max(story.owner(KEY, 1));
@@ -181,6 +189,7 @@ fn a_change_waits_for_a_former_owner() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_first_status_after_a_new_epoch_has_the_report_of_every_member() {
     let mut story = Story::with(Options::large(707, NODES, 0));
     story.fill_bucket(0, "b", 3, 0);

@@ -111,6 +111,7 @@ fn stage_placement(story: &mut Story, name: &str, counts: &str) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_waits_for_no_other_site_and_crosses_once() {
     let mut options = options("eu=3,us=3", "eu=3");
     // A write that the client sends twice crosses twice.
@@ -171,6 +172,7 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn each_site_works_alone_after_all_its_nodes_have_restarted() {
     for (lww, strong_counts, agrees) in [(false, "eu=3", true), (true, "eu=3,us=2", false)] {
         let mut options = options("eu=3,us=3", strong_counts);
@@ -204,6 +206,7 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_session_finds_in_another_site_what_its_own_lacks() {
     let mut story = world();
     let (op, answer) = story.put(EU, 0, None);
@@ -219,12 +222,14 @@ fn a_session_finds_in_another_site_what_its_own_lacks() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
     catches_up(world());
 }
 
 /// With a read for each leaf, no node could list a full batch before its peer gives up.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn sites_with_slow_disks_catch_up_too() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.disk.read_mean = 20 * MS;
@@ -269,6 +274,7 @@ fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind(
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
     let mut story = Story::with(options("eu=3", "eu=3"));
     let (first, _) = story.put(US, 0, None);
@@ -295,6 +301,7 @@ fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_site_is_given_up_with_its_placement_also_during_a_change() {
     for phase in [Phase::Stable, Phase::Moving, Phase::Switched] {
         lose_a_site(phase);
@@ -439,6 +446,7 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_tombstone_stays_while_a_site_is_cut_off() {
     let mut story = collecting();
     let (_, answer) = story.put(EU, 0, None);
@@ -619,6 +627,7 @@ fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.trees.interval = Duration::from_secs(30);
@@ -687,6 +696,7 @@ fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
     let mut story = Story::with(options_of(&[4, 3], "eu=3,us=3", "eu=3"));
     let (crossed, _) = story.put(6, 0, None);
@@ -701,6 +711,7 @@ fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
     for phase in [Phase::Moving, Phase::Switched] {
         let mut options = options_of(&[4, 3], "eu=3,us=3", "eu=3");

@@ -25,6 +25,7 @@ fn a_clean_restart_reads_everything_acknowledged() {
 
 /// A node sends no damaged data, neither to clients nor to replicas.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn damaged_bytes_are_neither_served_nor_spread() {
     for seed in 0..8 {
         let mut story = Story::begin(250 + seed);
@@ -146,6 +147,7 @@ fn a_full_replica_does_not_make_changed_keys_unreadable() {
 /// All siblings together may be larger than any value. They can be read, repaired, moved and
 /// merged.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn siblings_of_many_bytes_are_a_key_like_any_other() {
     let mut story = Story::begin(282);
     let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
@@ -282,6 +284,7 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
 /// Two of three copies are damaged before either damage is found. Each damaged
 /// replica counts for reads again once it has heard from all other replicas.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn two_damaged_copies_are_recovered_from_the_third() {
     for seed in 0..4 {
         let mut story = Story::begin(260 + seed);

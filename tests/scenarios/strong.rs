@@ -179,6 +179,7 @@ fn forced(digest: &str) -> RingRequest {
 /// A strong key is available in both phases of a ring change whenever majorities of its old and of
 /// its new owners are up. It does not matter how many of them join or leave.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_that_join_or_leave_vote_in_both_steps() {
     let changes: [(usize, &[(Stage, usize)]); 5] = [
         (3, &[(Stage::Join, 3)]),
@@ -219,6 +220,7 @@ fn members_that_join_or_leave_vote_in_both_steps() {
 /// If a ring has fewer than n members, a strong key needs a majority of those members. During a
 /// change, the old and the new ring each use their own size.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
     for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
         let joins: Vec<_> = (members..3).map(|node| (Stage::Join, node)).collect();
@@ -237,6 +239,7 @@ fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
 /// The members that stay have missed a write, and are a quorum of the smaller ring. They must get the
 /// write before reads switch to that ring, not only when the leaving members hand over their records.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
     for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
         let mut options = Options::calm(14);
@@ -309,6 +312,7 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
 /// A joining member loses its data directory after it has voted. The cluster must record its new directory in
 /// a new ring epoch. The member then copies all data again, and is complete when the ring change ends.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_joining_member_that_loses_its_directory_is_named_anew() {
     for n in [1, 3] {
         let mut logs = Logs::change(7, 3, n, &[(Stage::Join, 3), (Stage::Join, 4)]);
@@ -337,6 +341,7 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
 /// change while data still moves, and completes it in later phases. No key loses a write, and
 /// tombstones can be collected again.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_node_that_is_lost_during_a_change_is_given_up() {
     // None of these nodes proposes the step that switches reads to the new ring, so each can die before it
     // has heard of that step.
@@ -375,6 +380,7 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
 
 /// Most members die for good while data moves. A forced commit aborts the ring change, and removes them.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
     let mut logs = Logs::change(10, 4, 3, &[(Stage::Join, 4)]);
     logs.hold(2);
@@ -399,6 +405,7 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
 /// Nodes that have left, or whose join was aborted, are switched off. The members do not need them
 /// to start again.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_restart_without_the_nodes_of_the_previous_ring() {
     for verb in [Stage::Leave, Stage::Join] {
         let members = if verb == Stage::Leave { 6 } else { 3 };
@@ -424,6 +431,7 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
 /// The second commit aborts the change that removes the first dead node. It must not bring that node
 /// back into the ring.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn dead_nodes_are_given_up_one_after_the_other() {
     // In the smaller ring, the two dead nodes are half of the members, so the commit needs force.
     for (members, force) in [(5, false), (4, true)] {

@@ -230,6 +230,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
     let mut story = with_old_contents(6_105, 0, 3);
     let load = begin(&mut story, "new");
@@ -262,6 +263,7 @@ fn hidden_contents_move_with_the_ring() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
     for end in ["abandon", "cancel", "swap"] {
         let mut story = with_old_contents(6_107, 1, 3);

@@ -17,6 +17,7 @@ fn check(summary: &Summary) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_first_seeds_pass_with_and_without_encoding() {
     let mut summary = Summary::default();
     for seed in 0..10 {
@@ -32,6 +33,7 @@ fn the_first_seeds_pass_with_and_without_encoding() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rings_with_fewer_members_than_replicas_keep_all_promises() {
     let mut summary = Summary::default();
     let small = (0..).filter(|seed| Options::from_seed(*seed).nodes < 3);
@@ -47,6 +49,7 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
 /// So may the date in an id: the id's hash decides when a record sheds old ids, and a record's size paces its
 /// transfer. With such ids, the shifted run must only keep all promises.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn the_hour_changes_no_outcome() {
     for seed in 0..5 {
         let run = |wall_shift_ms, dated_ids| {
@@ -77,5 +80,6 @@ fn a_seed_is_a_run() {
     let mut summary = Summary::default();
     let first = summary.run(plan, false);
     let second = summary.run(plan, false);
+    check(&summary);
     assert_eq!((first.hash, first.events), (second.hash, second.events));
 }

@@ -37,12 +37,14 @@ fn changes(seed: u64, calm: bool) -> u64 {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn nodes_join_leave_and_replace_each_other_under_load() {
     let changed: u64 = (0..8).map(|seed| changes(seed, true)).sum();
     assert!(changed > 20, "only {changed} changes came to their end");
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rings_change_while_everything_else_fails() {
     let changed: u64 = (100..130).map(|seed| changes(seed, false)).sum();
     assert!(changed > 10, "only {changed} changes came to their end");
@@ -91,6 +93,7 @@ fn until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
 /// node. No data is stored, so only the agreement and its spreading count. `QUORATE_LOSS` is the
 /// share of messages that are lost, in percent.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_ring_of_a_hundred_nodes_becomes_stable() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {

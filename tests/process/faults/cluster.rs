@@ -2,6 +2,7 @@
 
 mod counters;
 mod directories;
+mod examples;
 mod late;
 mod library;
 mod many_keys;
@@ -11,6 +12,7 @@ mod operator;
 mod redis;
 mod redis_bounds;
 mod redis_failover;
+mod redis_pages;
 mod redis_relay;
 mod redis_writes;
 mod restart;
