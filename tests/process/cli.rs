@@ -15,6 +15,7 @@ mod readme;
 mod redis;
 mod refusals;
 mod releases;
+mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 

@@ -38,6 +38,7 @@ fn traffic(count: usize, loss: f64) -> (f64, f64) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn what_a_node_sends_does_not_grow_with_the_cluster() {
     for loss in [0.0, THIRTY_PERCENT] {
         let sent = COUNTS.map(|count| traffic(count, loss));
@@ -76,6 +77,7 @@ fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_death_is_noticed_by_all() {
     for count in COUNTS {
         for loss in [0.0, THIRTY_PERCENT] {
@@ -87,6 +89,7 @@ fn a_death_is_noticed_by_all() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn heavy_loss_leaves_no_live_node_down() {
     for count in COUNTS {
         let mut world = GossipWorld::new(count, 0.0, Config::lan(), 7);

@@ -51,6 +51,7 @@ fn rings_change_while_everything_else_fails() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn who_left_while_another_joined_is_known_after_all_were_started_anew() {
     changes(2225, false);
 }

@@ -35,21 +35,25 @@ fn without_rule_1_a_hand_off_loses_a_write() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn without_rule_2_a_lost_key_loses_a_write() {
     assert_eq!(lost_without(Rule::LostWrites), 9);
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn without_rule_3_a_lost_key_loses_a_write() {
     assert_eq!(lost_without(Rule::Received), 9);
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn with_all_rules_no_short_history_loses_a_write_or_reuses_a_dot() {
     assert_nothing_broken(&search::minting(9, &[]));
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_request_repeated_elsewhere_takes_effect_once_in_every_short_history() {
     assert_nothing_broken(&search::retries(9));
 }
@@ -62,6 +66,7 @@ fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
     for (r, w) in [(2, 2), (3, 1), (1, 3)] {
         let change = OwnerChange {
@@ -77,6 +82,7 @@ fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_rule_of_a_ring_change_can_be_left_out() {
     let breaks = |need: &TransitionRule| {
         [(2, 2), (3, 1), (1, 3)].into_iter().any(|(r, w)| {
@@ -104,6 +110,7 @@ fn no_history_of_a_collected_key_brings_back_what_was_deleted() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn no_rule_of_gc_can_be_left_out() {
     for need in gc::GcRule::ALL {
         let mut few = 2..=3;

@@ -1,6 +1,6 @@
 //! The second tier of the tests with real processes: long faults, heavy load and large data.
 //!
-//! These tests expect optimised programs: `cargo test --profile ci --test faults`.
+//! These tests expect optimised programs: `cargo test-long`.
 
 #![allow(
     clippy::unwrap_used,
