@@ -501,5 +501,9 @@ fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
         seen.push(got.values().join(","));
         wait = words(format!("get awaited k --wait 2m --unless {}", got.context()).leak());
     }
+    // The renewal itself may end the wait. The next change is then the expiry.
+    if seen[3] == "two" {
+        seen[3] = dev.run(&wait).values().join(",");
+    }
     assert_eq!(seen, ["one", "", "two", ""]);
 }
