@@ -179,7 +179,8 @@ fn explain(why: &ConnectionError) -> DialError {
             if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
         {
             not_accepted(format!(
-                "{}: ask an admin for a new one (quorate tls client)",
+                "{}: ask an admin for a new one (quorate tls client), under another name if the \
+                 whole user was revoked",
                 String::from_utf8_lossy(&remote.reason).escape_debug()
             ))
         }

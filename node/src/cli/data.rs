@@ -437,8 +437,8 @@ fn write_failure(error: Error, again: &str) -> Failure {
         failure.details["op_id"] = json!(id.to_string());
         let message = &mut failure.message;
         *message = format!(
-            "{message}. Read the key to check, or retry with --op-id {id}{again} so that the \
-             write is applied only once"
+            "{message}. To be sure, retry with --op-id {id}{again} so that the write is \
+             applied only once"
         );
     }
     failure

@@ -9,10 +9,9 @@ use std::{
     thread,
 };
 
-use quorate_harness::{Dev, bash, wait_until, words};
+use quorate_harness::{Dev, bash, http::metrics, wait_until, words};
 
 use super::readme::{Step, act, looks_like, steps};
-use quorate_harness::http::metrics;
 
 const TUTORIAL: &str = include_str!("../../../node/docs/tutorial.md");
 
@@ -84,10 +83,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Follows a section, during which `mechanism` must be the only repair counter that increases on `nodes`.
+    /// Follows a section, during which the counter `mechanism` must increase on `nodes`, and no other hint
+    /// or read repair may be counted. Anti-entropy also runs between the nodes that are connected, so its
+    /// counter may always increase; the network partition keeps it from repairing the key on n3.
     fn follow_repair(&mut self, title: &str, mechanism: &str, nodes: &[u16]) {
         let dev = self.dev;
-        let counters = [HINTED_HANDOFF, READ_REPAIR, ANTI_ENTROPY];
+        let counters = [HINTED_HANDOFF, READ_REPAIR, mechanism];
         let before = counters.map(|name| (name, total(dev, nodes, name)));
         self.follow(title);
         // A repair is counted when it is acknowledged, slightly after it becomes visible.
@@ -97,9 +98,12 @@ impl<'a> Reader<'a> {
                 .filter(|(name, before)| total(dev, nodes, name) > *before)
                 .map(|(name, _)| *name)
                 .collect();
-            (!increased.is_empty()).then_some(increased)
+            increased.contains(&mechanism).then_some(increased)
         });
-        assert_eq!(increased, [mechanism], "{title}");
+        assert!(
+            increased.iter().all(|name| *name == mechanism),
+            "{title}: {increased:?}"
+        );
     }
 
     /// Follows a section while the tutorial's load generator runs. Short runs are repeated until the

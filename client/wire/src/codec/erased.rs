@@ -1,8 +1,8 @@
 //! Puts a trait object between `rmp-serde` and the decoded types, to reduce compile time.
 //!
-//! `rmp-serde` instantiates its whole parser for each visitor, and every struct or enum has at least two. Here it
-//! sees a single visitor, [`Probe`], which passes each parsed [`Item`] on to the real one. The idea is that of
-//! the crate `erased-serde`, which still instantiates every method of every visitor.
+//! `rmp-serde` instantiates its whole parser for each visitor, and every struct or enum has at least two.
+//! Here it sees a single visitor, [`Probe`], which passes each parsed [`Item`] on to the real one. The idea
+//! is that of the crate `erased-serde`, which still instantiates every method of every visitor.
 
 use std::fmt;
 

@@ -482,7 +482,10 @@ impl Catalogue {
         if self.entries.contains_key(name) {
             return Err(ErrorBody::new(
                 ErrorCode::Conflict,
-                format!("bucket {name:?} already exists; change it with `quorate bucket set`"),
+                format!(
+                    "bucket {name:?} already exists; change its settings with `quorate bucket set`, \
+                     or choose another name if you need a different mode"
+                ),
             ));
         }
         self.check_room()?;

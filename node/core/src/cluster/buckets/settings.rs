@@ -103,7 +103,8 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
     let n = info.n;
     if n == 0 || (replicas_limit < n && info.placed.is_none()) {
         return Err(invalid(format!(
-            "n must be 1 to {replicas_limit} in this cluster, not {n}"
+            "n must be 1 to {replicas_limit} in this cluster, not {n}; the maximum is the setting \
+             `replicas_max`"
         )));
     }
     check_quorum("r", info.r, 1, n)?;

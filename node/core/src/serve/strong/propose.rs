@@ -683,7 +683,8 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         OpRefusal::Condition => (
             ErrorCode::Conflict,
             format!(
-                "the condition does not hold for key {key}, and nothing was applied; read it again"
+                "the condition does not hold for key {key}: it exists already or has changed, and \
+                 nothing was applied; read it again"
             ),
         ),
         OpRefusal::NoNumber => (

@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 
 use quorate_server::config::build::missing_feature;
 
-use super::RecipientArgs;
+use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
 
 /// An empty set of keys, which is the only one that this build can load.

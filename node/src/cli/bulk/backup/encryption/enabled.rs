@@ -10,7 +10,7 @@ use std::{
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
 use quorate_wire::ErrorCode;
 
-use super::RecipientArgs;
+use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
 
 const RECIPIENTS_MAX: usize = 32;
