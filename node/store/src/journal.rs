@@ -277,13 +277,15 @@ impl<'a> Walk<'a> {
 
     fn rest_is_zero(&mut self, from: u64) -> io::Result<bool> {
         self.reader.seek(SeekFrom::Start(from))?;
-        let mut block = vec![0; 64 * 1024];
+        // Comparing slices is fast even in an unoptimised build.
+        let zeros = vec![0; 64 * 1024];
+        let mut block = zeros.clone();
         loop {
             let bytes = self.reader.read(&mut block)?;
             if bytes == 0 {
                 return Ok(true);
             }
-            if block[..bytes].iter().any(|byte| *byte != 0) {
+            if block[..bytes] != zeros[..bytes] {
                 return Ok(false);
             }
         }

@@ -108,7 +108,10 @@ fn copy_files(from: &Path, to: &Path) {
 }
 
 /// Returns a file's length without the preallocated zeros at its end.
-fn used(bytes: &[u8]) -> usize {
+fn used(mut bytes: &[u8]) -> usize {
+    while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
+        bytes = rest;
+    }
     bytes
         .iter()
         .rposition(|byte| *byte != 0)
