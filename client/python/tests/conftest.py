@@ -12,7 +12,7 @@ from quorate_client import Client
 @pytest.fixture(scope="session")
 def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
     if "QUORATE" not in os.environ:
-        pytest.exit("set QUORATE to the path of the program, for example target/debug/quorate")
+        pytest.exit("set QUORATE to the path of the program, for example target/ci/quorate")
     dev = Dev(tmp_path_factory.mktemp("cluster"), nodes=3)
     try:
         dev.run("bucket", "create", "strong", "--mode", "strong")

@@ -174,12 +174,12 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
         }
         (written, stale)
     });
-    for number in [1, 2, 3, 1, 2, 3] {
-        dev.node("kill", number);
-        hold();
-        dev.node("start", number);
-    }
-    wait_until("enough reads have succeeded", || {
+    wait_until("enough reads have succeeded during the faults", || {
+        for number in [1, 2, 3, 1, 2, 3] {
+            dev.node("kill", number);
+            hold();
+            dev.node("start", number);
+        }
         reads.load(Ordering::Relaxed) > 100 || task.is_finished()
     });
     stop.store(true, Ordering::Relaxed);

@@ -81,6 +81,7 @@ impl Scratch {
             .args(["-c", &format!("exec 2>&1; {command}")])
             .current_dir(&self.root)
             .env_remove("CARGO_TARGET_DIR")
+            .env("CARGO_PROFILE_DEV_OPT_LEVEL", "1") // the command may name a test of the second tier
             .env(SWITCH, bug)
             .output()?;
         let said = String::from_utf8_lossy(&output.stdout);
