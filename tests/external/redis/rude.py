@@ -205,7 +205,7 @@ def uploads_that_stall(polite):
         expect(polite("SET", "large", MIB), "OK")
         for client in clients:
             if client.socket in ended:
-                expect_error(client.read(), "TRYAGAIN.*paused")
+                expect_error(client.read(), "TRYAGAIN.*stalled")
     expect(polite("EXISTS", "stalled"), 0)
 
 
