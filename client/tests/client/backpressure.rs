@@ -114,22 +114,27 @@ fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
     let cluster = Cluster::start(
         3,
         handler(move |node, _| {
-            seen.lock().unwrap().insert(node);
-            written()
+            // Routing may never choose a node whose handshake was slow. So each node accepts only one write,
+            // which forces the client to connect to the next.
+            if seen.lock().unwrap().insert(node) {
+                written()
+            } else {
+                Reaction::Answer(error(ErrorCode::Unavailable))
+            }
         }),
     );
     let first = runtime();
     let client = first.block_on(cluster.client(LONG));
-    let put = |key: u32| {
-        runtime()
-            .block_on(client.put("b", key.to_be_bytes(), "v").send())
-            .unwrap()
-    };
-    put(0);
+    let put = async || client.put("b", "k", "v").send().await;
+    runtime().block_on(put()).unwrap();
     drop(first);
-    for key in (1..u32::MAX).take_while(|_| asked.lock().unwrap().len() < 3) {
-        put(key);
+    for _ in 0..2 {
+        runtime().block_on(wait_until(
+            "another node has accepted a write",
+            async || put().await.is_ok(),
+        ));
     }
+    assert_eq!(asked.lock().unwrap().len(), 3);
     drop(client);
     let all_closed = async || {
         cluster
