@@ -12,6 +12,7 @@ use crate::{
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
     table::{self, SiteTable, by_site},
+    version::ClusterVersion,
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";
@@ -26,6 +27,9 @@ pub enum BadRing {
     /// The bytes have a format version that this release does not read.
     #[error("ring format {0} is not supported by this release")]
     OtherFormat(u16),
+    /// The configuration belongs to a cluster that was upgraded to a later release.
+    #[error("cluster version {0} needs a later release of Quorate")]
+    NewerVersion(ClusterVersion),
     /// The description of a member is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),

@@ -15,10 +15,13 @@ use crate::{
     member::Member,
     ring::{MEMBERS_MAX, Ring},
     token::Token,
+    version::ClusterVersion,
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-const FORMAT: u16 = 3;
+const FORMAT: u16 = 4;
+/// The format at cluster version 1, which does not state the version.
+const FORMAT_V1: u16 = 3;
 /// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
@@ -125,6 +128,8 @@ pub struct ClusterConfig {
     pub buckets: Vec<u8>,
     /// The grants and revocations, encoded by the node; empty until their first change.
     pub access: Vec<u8>,
+    /// The formats that nodes may use. It never decreases.
+    pub version: ClusterVersion,
 }
 
 impl ClusterConfig {
@@ -146,6 +151,7 @@ impl ClusterConfig {
             note: "founded".to_owned(),
             buckets: Vec::new(),
             access: Vec::new(),
+            version: ClusterVersion::NEWEST,
         }
     }
 
@@ -257,6 +263,15 @@ impl ClusterConfig {
     pub fn with_access(&self, access: Vec<u8>) -> Self {
         Self {
             access,
+            ..self.next(self.phase, self.note.clone())
+        }
+    }
+
+    /// Returns the next configuration, which raises the cluster version. A ring change goes on.
+    #[must_use]
+    pub fn with_version(&self, version: ClusterVersion) -> Self {
+        Self {
+            version: version.max(self.version),
             ..self.next(self.phase, self.note.clone())
         }
     }
@@ -456,7 +471,12 @@ impl ClusterConfig {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.extend(FORMAT.to_le_bytes());
+        if self.version == ClusterVersion::V1 {
+            out.extend(FORMAT_V1.to_le_bytes());
+        } else {
+            out.extend(FORMAT.to_le_bytes());
+            out.extend(self.version.get().to_le_bytes());
+        }
         out.extend(self.epoch.get().to_le_bytes());
         out.extend(self.previous.to_le_bytes());
         out.push(self.phase as u8);
@@ -496,10 +516,7 @@ impl ClusterConfig {
         if &take::<4>(&mut rest)? != MAGIC {
             return Err(BadRing::Damaged);
         }
-        let format = u16::from_le_bytes(take(&mut rest)?);
-        if format != FORMAT {
-            return Err(BadRing::OtherFormat(format));
-        }
+        let version = take_version(&mut rest)?;
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let previous = u128::from_le_bytes(take(&mut rest)?);
         let [phase] = take::<1>(&mut rest)?;
@@ -550,7 +567,21 @@ impl ClusterConfig {
             note: text.to_owned(),
             buckets: buckets.to_vec(),
             access: access.to_vec(),
+            version,
         })
+    }
+}
+
+/// Reads the format of a configuration and its cluster version.
+fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, BadRing> {
+    match u16::from_le_bytes(take(rest)?) {
+        FORMAT_V1 => Ok(ClusterVersion::V1),
+        FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
+            version if version <= ClusterVersion::V1 => Err(BadRing::Damaged),
+            version if version > ClusterVersion::NEWEST => Err(BadRing::NewerVersion(version)),
+            version => Ok(version),
+        },
+        other => Err(BadRing::OtherFormat(other)),
     }
 }
 

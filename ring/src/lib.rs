@@ -53,6 +53,7 @@ mod ring;
 mod staged;
 mod table;
 mod token;
+mod version;
 
 pub use codec::BadRing;
 pub use config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter};
@@ -65,3 +66,4 @@ pub use plan::{Move, Plan};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
 pub use staged::{Change, Staged, Target};
 pub use token::Token;
+pub use version::ClusterVersion;

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// The oldest version of the wire protocol that this release supports.
 pub const PROTOCOL_MIN: u16 = 1;
-/// The newest version of the wire protocol that this release supports.
-pub const PROTOCOL_MAX: u16 = 1;
+/// The newest version of the wire protocol that this release supports. Protocol versions have the numbers of
+/// the [cluster versions](quorate_ring::ClusterVersion) that introduced them.
+pub const PROTOCOL_MAX: u16 = quorate_ring::ClusterVersion::NEWEST.get();
 
 /// The first message on a connection, sent by the side that opened it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

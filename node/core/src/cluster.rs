@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
-use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
 
 use crate::{
@@ -146,6 +146,11 @@ impl Cluster {
         };
         cluster.update_remote_members();
         Ok(cluster)
+    }
+
+    /// Returns the cluster version, which opens the gates of [`crate::model::gate`].
+    pub(crate) fn version(&self) -> ClusterVersion {
+        self.config.version
     }
 
     /// Tells gossip which members are in other sites.

@@ -1,0 +1,49 @@
+//! Gates: the changes of format that a node may use only from a certain cluster version on.
+//!
+//! This file lists all of them. `node/docs/internals/architecture.md` explains how to add and delete one.
+
+use quorate_ring::ClusterVersion;
+use quorate_wire::{ErrorBody, ErrorCode};
+
+/// A change of a message or of a stored format that an older release does not understand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gate {
+    since: ClusterVersion,
+    /// What users cannot do while the gate is closed, as the subject of a sentence.
+    feature: &'static str,
+}
+
+impl Gate {
+    const fn v2(feature: &'static str) -> Self {
+        Self {
+            since: ClusterVersion::V2,
+            feature,
+        }
+    }
+
+    /// True if a cluster at `version` may use this format.
+    #[must_use]
+    pub fn is_open(self, version: ClusterVersion) -> bool {
+        self.since <= version
+    }
+
+    /// Checks that a cluster at `version` may execute a request that needs this format.
+    ///
+    /// # Errors
+    ///
+    /// `invalid_argument`, with the advice to finalize the upgrade.
+    pub fn require(self, version: ClusterVersion) -> Result<(), ErrorBody> {
+        if self.is_open(version) {
+            return Ok(());
+        }
+        let Self { since, feature } = self;
+        let message = format!(
+            "{feature} needs cluster version {since}, but this cluster is at version {version}; nothing was \
+             applied. Upgrade all nodes, and then run `quorate cluster finalize`"
+        );
+        Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
+    }
+}
+
+/// The request that restores a key from a backup.
+pub const RESTORE: Gate = Gate::v2("restoring a backup");
