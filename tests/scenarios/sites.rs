@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::Phase;
+use quorate_ring::{Phase, Target};
 use quorate_sim::{
     Options,
     options::{
@@ -17,7 +17,8 @@ use quorate_sim::{
     },
 };
 use quorate_wire::{
-    ErrorCode, FeedRequest, Request, Response, RingRequest, Sites, StagedChange, WriteRequest,
+    Condition, ErrorCode, FeedRequest, Request, Response, RingRequest, Sites, StagedChange,
+    WriteRequest,
 };
 
 const MS: u64 = 1_000_000;
@@ -750,4 +751,30 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
         page.current && page.silent.is_empty() && page.changes.len() == 1,
         "{page:?}"
     );
+}
+
+/// Each start compares the stored Merkle hashes with the records.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn a_write_that_outlasts_a_change_of_placement_leaves_the_right_hash_on_disk() {
+    let mut story = Story::with(options_of(&[3], "eu=3", "eu=3"));
+    story.put(EU, 0, None);
+    story.wait(3_000);
+    let change = StagedChange::Bucket {
+        name: story.world.options.bucket().to_owned(),
+        target: Target::Placement(STRONG_PLACEMENT.to_owned()),
+    };
+    story.ring(EU, RingRequest::Stage(change)).expect("staged");
+    let digest = story.plan_digest(EU).expect("a plan");
+    story.world.processes[2].disk.set_slow(true);
+    story.start_ring(EU, commit(&digest));
+    for key in 1..200 {
+        let op = story.prepare(key, false, None, Condition::None);
+        story.start(EU, op);
+        story.wait(5);
+    }
+    story.wait(10_000);
+    story.world.crash(2, None);
+    story.world.start(2);
+    story.wait(1);
 }

@@ -356,3 +356,23 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
     assert_eq!(story.get(c, KEY, 2).ops().len(), 1);
     story.end();
 }
+
+/// No write repairs a key that never existed, so the node must stop tracking it when the gap closes.
+#[test]
+fn an_absent_key_is_not_corrupt_once_its_block_is_refilled() {
+    let mut story = Story::begin(262);
+    let a = story.owner(KEY, 0);
+    story.world.isolate(a);
+    story.wait(5_000);
+    story.world.lose_block(a, KEY);
+    assert_eq!(story.get(a, KEY, 1).code(), Some(ErrorCode::Unavailable));
+    story.wait(11_000);
+    story.world.network.restore_links();
+    story.wait(10_000);
+    let levels = story.world.processes[a].levels();
+    assert!(
+        levels
+            .iter()
+            .any(|level| level.name == "damages" && level.value == 0)
+    );
+}

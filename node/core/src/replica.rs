@@ -70,6 +70,7 @@ use crate::{
     storage::{
         Command, RecordKey, Ticket, Unreadable,
         format::Record,
+        gap::Gap,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
         scan::StoreRange,
@@ -228,6 +229,16 @@ impl Replica {
     /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
     pub(crate) fn damage_id(&self, key: &RecordKey) -> Option<DamageId> {
         self.damages.id(&key.into())
+    }
+
+    /// Stops tracking the keys that only this gap made unreadable.
+    pub(crate) fn on_gap_closed(&mut self, gap: Gap) {
+        self.damages.on_gap_closed(gap);
+    }
+
+    /// Stops tracking damage to the keys that this node no longer owns.
+    pub(crate) fn forget_unowned_damage(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
+        self.damages.retain(|key, _| is_owned(key));
     }
 
     /// Number of damaged records being tracked.
@@ -407,6 +418,10 @@ impl Replica {
             Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
             Err(_) => Held::Unreadable,
         };
+        if matches!(held, Held::Absent) {
+            // A read from before a gap was closed may have reported this key as damaged.
+            self.damages.on_recovered(&location);
+        }
         if location.is_hint() && matches!(held, Held::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.

@@ -104,6 +104,7 @@ impl Parts {
             }
             Continuation::Refilled(gap) => {
                 shared.cluster.gaps.retain(|open| *open != gap);
+                shared.replica.on_gap_closed(gap);
                 self.damage_totals.repaired += 1;
                 shared.out.event(Event::Refilled);
             }

@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 
 use super::location::Location;
+use crate::storage::{RecordKey, gap::Gap};
 
 /// Identifies one occurrence of damage to a record, so that a recovery cannot clear a later occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +112,22 @@ impl Damages {
         }
     }
 
+    /// Forgets the keys that were unreadable within a gap that is now closed. Most are simply absent, so no
+    /// write would ever repair them. If one is damaged, the next access finds that again.
+    pub(super) fn on_gap_closed(&mut self, gap: Gap) {
+        self.retain(|key, written| {
+            written || !(gap.overlaps(key.token, key.token) && gap.affects(key.bucket))
+        });
+    }
+
+    /// Tracks only the keys that `keeps` accepts. Its second argument says if the record was overwritten.
+    pub(super) fn retain(&mut self, keeps: impl Fn(&RecordKey, bool) -> bool) {
+        self.known
+            .retain(|location, known| keeps(&location.key, known.written));
+        self.order
+            .retain(|_, location| self.known.contains_key(location));
+    }
+
     /// Records that a complete record is being written, which repairs the damage.
     pub(super) fn on_recovered(&mut self, location: &Location) {
         if let Some(known) = self.known.remove(location) {
@@ -124,7 +141,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::storage::{BucketId, RecordKey};
+    use crate::storage::BucketId;
 
     fn location(key: u8) -> Location {
         Location::own(RecordKey::new(

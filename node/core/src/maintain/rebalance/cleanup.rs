@@ -156,6 +156,9 @@ impl Cleanup {
             self.paused_until = Some(cx.now.mono + PASS_INTERVAL);
             return false;
         }
+        let cluster = cx.cluster;
+        cx.replica
+            .forget_unowned_damage(|key| cluster.is_owned_here(key));
         store_clean_mark(cx);
         true
     }

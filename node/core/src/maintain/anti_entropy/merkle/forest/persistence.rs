@@ -51,7 +51,14 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 impl Derived for Forest {
     fn configure(&mut self, cx: &Cx<'_>) {
         self.set_depth(cx.cluster.tree_depth(), cx.replica);
+        let buckets = self.placements.len();
         self.on_catalogue_changed(&cx.cluster.catalogue);
+        if self.placements.len() < buckets {
+            // These writes will change the sum of the old placement on disk, and of the new one in memory.
+            for token in cx.replica.tokens_being_written() {
+                self.saved.outdated.insert(self.depth.leaf_of(token));
+            }
+        }
     }
 
     /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
