@@ -284,7 +284,8 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
     let key = story.world.layout.store_keys[0].clone();
     assert!(story.world.processes[b].disk.rot_piece(&key));
     assert!(!are_equal(&story));
-    story.world.rotted.insert((b, KEY));
+    let damaged = story.world.layout.record_keys[0].clone();
+    story.world.record_damage(b, damaged);
     story.world.crash(b, None);
     story.world.start(b);
     story.wait(5_000);

@@ -68,6 +68,7 @@ mod network_partitions;
 mod quarantine;
 mod rare_paths;
 mod reads;
+mod rebuilt;
 mod retries;
 mod ring;
 mod scale;

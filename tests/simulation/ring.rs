@@ -20,12 +20,6 @@ fn changes(seed: u64, calm: bool) -> u64 {
     } else {
         Options::from_seed(seed)
     };
-    let harmed = options.classes.bit_rot || options.classes.silent_loss;
-    if harmed || options.classes.misdirected {
-        // Skip seeds that damage records. Damage must always hit the same replica of a key, and ring changes
-        // would move the replicas.
-        return 0;
-    }
     options.spare = 2;
     options.ring_interval = Some(500_000_000);
     options.duration = 20_000_000_000;

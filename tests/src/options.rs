@@ -381,8 +381,6 @@ impl Options {
         Self::basic(seed)
             .with_rare_faults()
             .with_load()
-            // Choose the features after the faults, because a run that damages records must have no ring
-            // changes.
             .with_timestamps()
             .with_ring_changes()
             .with_gc()
@@ -429,13 +427,14 @@ impl Options {
     }
 
     /// Returns true if faults may set this node's wall clock wrong. In runs that use timestamps, ttls or
-    /// strong keys, only node 0 qualifies, so that the other clocks outvote it. If the ring also changes, no
-    /// node qualifies, because the ring may shrink to two members.
+    /// strong keys, only node 0 qualifies, so that the other clocks outvote it. That takes three members,
+    /// so no node qualifies if the ring begins with fewer, or if the death of a node may leave fewer.
     #[must_use]
     pub const fn may_be_wrong(&self, node: usize) -> bool {
         let needs_time =
             self.lww || self.workload.mortal > 0 || self.strong.clients > 0 || self.data.counters;
-        !needs_time || (node == 0 && self.ring_interval.is_none())
+        let keeps_three = self.nodes >= 3 && (self.loss.is_none() || self.sites.is_on());
+        !needs_time || (node == 0 && keeps_three)
     }
 
     /// Returns the name of the bucket that clients use.
@@ -452,8 +451,17 @@ impl Options {
     #[must_use]
     pub fn delivers_in_time(&self) -> bool {
         let net = &self.net;
-        let delay = (net.delay_min + net.delay_mean) * net.spread;
-        net.loss == 0 && net.tail == 0 && net.busy == 0 && net.bandwidth == 0 && delay < 20 * MS
+        net.loss == 0
+            && net.tail == 0
+            && net.busy == 0
+            && net.bandwidth == 0
+            && !self.has_high_latency()
+    }
+
+    /// Returns true if an ordinary message within a site takes 20 ms or more on the slowest links.
+    #[must_use]
+    pub const fn has_high_latency(&self) -> bool {
+        (self.net.delay_min + self.net.delay_mean) * self.net.spread >= 20 * MS
     }
 
     /// Returns true if nodes run with the default resource limits. With smaller limits, a read may fail from

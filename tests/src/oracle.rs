@@ -18,6 +18,7 @@ pub mod contexts;
 pub mod convergence;
 pub mod counter;
 pub mod covers;
+pub(crate) mod damage;
 pub(crate) mod documents;
 mod due;
 pub mod durability;

@@ -56,6 +56,7 @@ use crate::{
     oracle::{
         Broken, bounds,
         causality::Causality,
+        damage::Damage,
         health::Health,
         messages::MessageOracle,
         observe::{
@@ -118,8 +119,8 @@ pub struct World {
     pub operator: Operator,
     /// The first violated guarantee that an oracle has found in this run.
     pub broken: Option<Broken>,
-    /// Damaged records: (node, key).
-    pub rotted: BTreeSet<(usize, u32)>,
+    /// For each node, the copies that faults have destroyed.
+    pub(crate) damages: Vec<Damage>,
     /// Keys that were ever deleted.
     pub deleted: BTreeSet<u32>,
     /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
@@ -257,7 +258,7 @@ impl World {
                 .collect(),
             ring: layout.ring(),
             broken: None,
-            rotted: BTreeSet::new(),
+            damages: vec![Damage::default(); count],
             deleted: BTreeSet::new(),
             collected: BTreeMap::new(),
             collected_at: 0,
@@ -546,12 +547,6 @@ impl World {
         while avoids && self.node_loss.dead.contains(&attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
-        if let Call::Write(index) = attempt.call {
-            let op = &mut self.history.ops[index.at()];
-            if op.attempts == 1 {
-                op.deaths = self.deaths;
-            }
-        }
         if self.trace.prints() {
             let Attempt {
                 serial,
@@ -737,6 +732,8 @@ impl World {
                 if serves && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
                     self.check_feed_refusal(node, &waiting, &response);
+                } else {
+                    self.excuse_outdated_node(&waiting, &response);
                 }
                 self.check_reply(node, &waiting.attempt, response);
             }

@@ -102,7 +102,7 @@ impl World {
             if let Some(node) = owners.iter().find(|node| !self.covers(**node, index))
                 && !owners
                     .iter()
-                    .any(|node| self.excuses_copy(PROMISE, *node, op.key))
+                    .any(|node| self.excuses_copy(PROMISE, *node, op.key, began))
                 && !excuse_if(op.may_be_lost(), PROMISE, SITE_LOST)
             {
                 let name = &self.processes[*node].name;

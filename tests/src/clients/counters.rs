@@ -417,10 +417,7 @@ impl World {
         let at = self.now;
         let operation = &mut clients.operations[op];
         operation.is_answered = true;
-        // A node that has lost its directory answers again only when it is rebuilt, but a restored one may
-        // not know that yet.
-        let is_sure = got.answered - got.fallbacks >= 2 && self.touched.is_empty()
-            || !self.faulty && got.answered >= 3;
+        let is_sure = got.answered - got.fallbacks >= 2 || !self.faulty && got.answered >= 3;
         let sure_before = if is_sure { operation.began } else { 0 };
         let values: Vec<&[u8]> = got
             .siblings
@@ -493,14 +490,7 @@ impl World {
             .counter_key(counter)
             .filter(|(_, owners)| owners.len() > 2)
         {
-            let node = owners[counter % owners.len()];
-            self.trace.line(
-                self.now,
-                format_args!("fault: {} rots on n{}", name(counter), node + 1),
-            );
-            self.processes[node].disk.rot(&key.store_key());
-            self.strong.harmed.insert(node);
-            self.health.damaged.insert((node, key.token));
+            self.damage_one_copy(key, &owners, counter);
         }
     }
 

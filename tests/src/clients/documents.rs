@@ -465,13 +465,6 @@ impl World {
             key
         };
         let record = RecordKey::new(token.get(), bucket, stored);
-        let node = owners[document / ITEMS % owners.len()];
-        self.trace.line(
-            self.now,
-            format_args!("fault: document {document} rots on n{}", node + 1),
-        );
-        self.processes[node].disk.rot(&record.store_key());
-        self.strong.harmed.insert(node);
-        self.health.damaged.insert((node, record.token));
+        self.damage_one_copy(record, &owners, document / ITEMS);
     }
 }

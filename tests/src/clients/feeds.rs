@@ -38,6 +38,8 @@ pub(crate) struct Consumer {
     saved: Bytes,
     /// When the last snapshot began: the count of retired directories, and of the feed's starts.
     pub(crate) began: (u64, u32),
+    /// The simulated time at which that snapshot began.
+    pub(crate) began_at: u64,
     /// True if a node has missed the first page of that snapshot, or was still receiving its records then.
     pub(crate) lacked_a_head: bool,
     /// True if the last page was current.
@@ -232,6 +234,7 @@ impl World {
         let Consumers { rng, all, .. } = &mut self.consumers;
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
+            consumer.began_at = self.now;
             consumer.began = (self.rings.newest().retired(None), starts);
             consumer.lacked_a_head = self.rings.newest().phase == Phase::Moving;
             consumer.rows.values_mut().for_each(|row| row.is_old = true);

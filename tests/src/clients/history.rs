@@ -118,8 +118,6 @@ pub struct Op {
     pub forged: Option<Bytes>,
     /// When the client first sent the write, in simulated nanoseconds.
     pub started: u64,
-    /// The number of node crashes in the run before the client first sent this write.
-    pub deaths: u64,
     /// How many operation ids the key had received when this write got its first dot. A record remembers only
     /// its latest ids, so oracles use this to tell whether this write's id may be forgotten.
     pub ids_before: usize,

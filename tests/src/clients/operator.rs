@@ -31,6 +31,8 @@ pub struct Operator {
     turns: Option<usize>,
     /// Whether the ring may shrink to one member.
     is_small: bool,
+    /// Whether the ring must keep enough members to outvote one wrong clock.
+    has_wrong_clock: bool,
     sites: SiteOptions,
     /// The name of the bucket that clients use.
     bucket: &'static str,
@@ -46,6 +48,9 @@ impl Operator {
             names,
             turns: options.replaces_in_turn.then_some(0),
             is_small: options.nodes < MEMBERS_MIN,
+            has_wrong_clock: options.classes.clock
+                && options.may_be_wrong(0)
+                && !options.may_be_wrong(1),
             sites: options.sites.clone(),
             bucket: options.bucket(),
             rng: Rng::new(options.seed, 0x3077),
@@ -259,7 +264,8 @@ impl Operator {
                 .iter()
                 .any(|warning| warning.contains("fewer nodes"));
             let is_too_small = self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks));
-            if is_too_small || (members == 1 && !self.is_small) {
+            let lacks_clocks = self.has_wrong_clock && members < MEMBERS_MIN;
+            if is_too_small || lacks_clocks || (members == 1 && !self.is_small) {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));
             }
             let digest = plan.digest.clone();

@@ -430,7 +430,9 @@ impl World {
                 self.now,
                 format_args!("fault: strong key {key} rots on {node}"),
             );
-            self.processes[node].disk.rot(&stored.store_key());
+            if self.processes[node].disk.rot(&stored.store_key()) {
+                self.record_damage(node, stored);
+            }
             self.strong.harmed.insert(node);
         }
     }

@@ -45,7 +45,8 @@ impl SwapClients {
     pub(crate) fn new(options: &Options) -> Self {
         let mut rng = Rng::new(options.seed, 0x5a9b);
         Self {
-            is_on: options.bucket_interval.is_some() && rng.chance(600_000),
+            is_on: options.bucket_interval.is_some() && rng.chance(600_000)
+                || options.sites.is_on() && rng.chance(250_000),
             rng,
             callers: Callers::new(options, 0x5a9c),
             load: None,

@@ -754,7 +754,7 @@ impl Op {
             front: Vec::new(),
             forged: None,
             started,
-            deaths: 0,
+
             ids_before: 0,
             cluster_ms: None,
             prompt: false,

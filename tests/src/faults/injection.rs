@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Table,
+    RecordKey, Table,
     gap::Gap,
     identity::{
         META_IDENTITY_KEY,
@@ -228,7 +228,13 @@ impl World {
         match corruption {
             Corruption::BitRot(key) => {
                 if let Some((node, key)) = self.damageable(key) {
-                    self.damage(node, key);
+                    if self.options.ring_interval.is_none() {
+                        self.damage(node, key);
+                    } else if self.turns.chance(300_000) {
+                        self.lose_block(node, key);
+                    } else {
+                        self.damage_by(node, key, Disk::rot_readable);
+                    }
                 }
             }
             Corruption::SilentLoss(key) => {
@@ -370,7 +376,33 @@ impl World {
         let owners = &self.layout.owners[key];
         let number = u32::try_from(key).expect("a run has few keys");
         let spread = self.copies_are_spread();
-        spread.then_some((owners[key % owners.len()], number))
+        spread.then_some((self.victim_among(owners, key), number))
+    }
+
+    /// Returns the node on which the record with this number is damaged. Where ring changes move the owners,
+    /// all damage strikes one node, whether it owns the record, is receiving it or is handing it off.
+    fn victim_among(&self, owners: &[usize], number: usize) -> usize {
+        if self.options.ring_interval.is_some() {
+            self.nemesis.failing_disk
+        } else {
+            owners[number % owners.len()]
+        }
+    }
+
+    /// Corrupts one copy of a counter or a document, always the same one for the same `number`.
+    pub(crate) fn damage_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
+        let node = self.victim_among(owners, number);
+        let rot = if self.options.ring_interval.is_some() {
+            Disk::rot_readable
+        } else {
+            Disk::rot
+        };
+        if rot(&mut self.processes[node].disk, &key.store_key()) {
+            self.trace
+                .line(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+            self.strong.harmed.insert(node);
+            self.record_damage(node, key);
+        }
     }
 
     /// Kills a node and gives it another data directory. The node restarts after `lasts` nanoseconds,
@@ -389,12 +421,11 @@ impl World {
 
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
-        self.swaps.oracle.has_lost_data = true;
+        self.record_directory_damage(node);
         self.message_oracle.lost(node, self.now);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
             let key = u32::try_from(key).expect("a run has few keys");
-            self.rotted.insert((node, key));
             self.causality.forget(node, key);
         }
     }
@@ -538,13 +569,12 @@ impl World {
         let stored = &self.layout.store_keys[index_of(key)];
         let damaged = corruption(&mut self.processes[node].disk, stored);
         if damaged {
-            self.rotted.insert((node, key));
-            self.causality.forget(node, key);
+            self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
         }
         damaged
     }
 
-    /// Destroys the disk block that holds a node's record of this key. No other record is lost.
+    /// Destroys the disk block that holds a node's record of this key. The rest of its collection is lost too.
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let stored = &self.layout.store_keys[index_of(key)];
         let token = token_of(stored);
@@ -558,8 +588,11 @@ impl World {
         if let Some(machine) = &mut process.machine {
             machine.handle_gaps(process.disk.gaps());
         }
-        self.rotted.insert((node, key));
-        self.causality.forget(node, key);
+        for record in self.layout.record_keys.clone() {
+            if record.token == token {
+                self.record_damage(node, record);
+            }
+        }
     }
 
     /// Replaces a node's record of a key by that of another key; false if it holds none.
@@ -577,8 +610,7 @@ impl World {
     pub fn go_back(&mut self, node: usize, key: u32, old: Bytes) {
         let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.overwrite(stored, old);
-        self.rotted.insert((node, key));
-        self.causality.forget(node, key);
+        self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
         self.session.weakened(key, self.now);
     }
 
@@ -587,8 +619,7 @@ impl World {
         let stored = &self.layout.store_keys[index_of(key)];
         let lost = self.processes[node].disk.lose(stored);
         if lost {
-            self.rotted.insert((node, key));
-            self.causality.forget(node, key);
+            self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
             self.session.weakened(key, self.now);
         }
         lost

@@ -2,7 +2,8 @@
 //!
 //! Faults always leave one good copy of each acknowledged write, so that every loss is a bug. Damage to
 //! single records (bit rot, silent loss, misdirected writes) always strikes the same replica of a key,
-//! and only in runs whose writes ask for at least two. Damage to whole data directories strikes only
+//! and only in runs whose writes ask for at least two. If the ring changes, it strikes only one node.
+//! Damage to whole data directories strikes only
 //! one node of a run, and never together with damage to single records. A disk that failed a sync keeps
 //! what it synced before.
 
@@ -134,6 +135,8 @@ pub struct Nemesis {
     hot_keys: usize,
     /// The one node whose whole data directory may be damaged.
     victim: usize,
+    /// The one node whose records may be damaged in a run with ring changes.
+    pub(super) failing_disk: usize,
     muted: Vec<&'static str>,
     rng: Rng,
     /// How many faults were injected so far, by the name of their class.
@@ -156,6 +159,7 @@ impl Nemesis {
             } else {
                 Rng::new(options.seed, 0x0e32).index(options.nodes)
             },
+            failing_disk: Rng::new(options.seed, 0x0e36).index(options.nodes + options.spare),
             muted: options.muted.clone(),
             rng: Rng::new(options.seed, 0x0e31),
             counts: BTreeMap::new(),

@@ -24,9 +24,7 @@ impl Options {
     /// In some runs, the ring changes.
     pub(super) fn with_ring_changes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0903);
-        // Change the ring only in runs that damage no records. Damage must always hit the same replica of a
-        // key, and a ring change would move the replicas.
-        if !self.classes.harm_records() && rng.chance(400_000) {
+        if rng.chance(400_000) {
             self.spare = 1 + rng.index(3);
             self.ring_interval = Some(rng.between(300, 3_000) * MS);
         }

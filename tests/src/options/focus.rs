@@ -217,18 +217,18 @@ impl Options {
         };
     }
 
-    /// If links are fast and reliable, strong clients wait so long that their requests must succeed. In
-    /// some of these runs, the ring changes all the time, and little else goes wrong.
+    /// In many runs, strong clients wait so long that their requests must succeed. In some of those with
+    /// fast and reliable links, the ring changes all the time, and little else goes wrong.
     pub(super) fn with_long_strong_timeouts(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0931);
-        // Leave the run unchanged if messages may be late, or if its timeout is short. Runs that
-        // garbage-collect tombstones at once need their short timeout.
-        let strong = &self.strong;
-        if !self.delivers_in_time() || strong.late > 0 || strong.timeout_ms < 1_500 {
+        // Runs that garbage-collect tombstones early need a short timeout, or retries would outlast them.
+        let is_prompt = self.delivers_in_time();
+        let allows_retries = is_prompt || self.limits.tombstone_age >= Duration::from_secs(20);
+        if !allows_retries || self.strong.late > 0 || self.strong.timeout_ms < 1_500 {
             return self;
         }
         self.strong.timeout_ms = 3_000;
-        if self.strong.clients > 0 && rng.chance(400_000) {
+        if is_prompt && self.strong.clients > 0 && rng.chance(400_000) {
             self.classes = Classes {
                 crash: rng.chance(500_000),
                 partition: rng.chance(300_000),

@@ -118,9 +118,7 @@ impl Options {
         };
         sites.everywhere = *rng.pick(&[0, 20, 3]);
         sites.cut_interval = rng.chance(600_000).then(|| rng.between(3_000, 12_000) * MS);
-        // As in other runs, the ring changes only if no plain records are damaged.
-        let is_sound = !self.classes.harm_records();
-        if is_sound && rng.chance(400_000) {
+        if rng.chance(400_000) {
             self.ring_interval = Some(rng.between(500, 3_000) * MS);
         }
         sites.changes_n = self.ring_interval.is_some() && nodes_in[0] > 3 && rng.chance(600_000);

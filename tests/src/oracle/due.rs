@@ -9,7 +9,7 @@ use quorate_core::storage::{
     format,
 };
 
-use super::{Broken, excuse_if};
+use super::Broken;
 use crate::world::World;
 
 const PROMISE: &str = "due work (P4)";
@@ -17,9 +17,7 @@ const PROMISE: &str = "due work (P4)";
 impl World {
     /// Checks that the records on a disk have their rows.
     pub(crate) fn check_due_rows(&mut self, node: usize) {
-        if let Some((need, key)) = self.missing_due_row(node)
-            && !excuse_if(self.is_disk_harmed(node), PROMISE, "the disk was damaged")
-        {
+        if let Some((need, key)) = self.missing_due_row(node) {
             let detail = format!("{} lacks {need:?} for {key:?}", self.processes[node].name);
             self.rule(Err(Broken::new(PROMISE, self.now, detail)));
         }
@@ -44,7 +42,8 @@ impl World {
                 .chain(garbage)
                 .map(|(kind, second)| Need { kind, second });
             let missing = needs.find(|need| disk.synced(Table::Due, &need.row(&key)).is_none())?;
-            Some((missing, key))
+            (!self.excuses_entry(PROMISE, node, |damaged| *damaged == key))
+                .then_some((missing, key))
         })
     }
 }

@@ -16,7 +16,6 @@ use quorate_wire::{FeedReply, GetReply, Name, Response};
 use super::{Broken, CheckResult, excuse_if, session::MOOT};
 use crate::{
     clients::feeds::{Consumer, Polled},
-    options::Extras,
     world::{World, layout::DOCUMENT_BUCKET},
 };
 
@@ -85,8 +84,8 @@ impl World {
                     .any(|version| self.history.find(&version.op_id) == Some(*op))
             };
             let missing = self
-                .owed_values(&read)
-                .find(|op| consumer.follows(&name.key) && !is_there(op));
+                .owed_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
+                .next();
             if let Some(op) =
                 missing.filter(|_| !excuse_if(self.session.is_moot(&read), CURRENT, MOOT))
             {
@@ -116,8 +115,18 @@ impl World {
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
             || consumer.lacked_a_head && starts > 0
-            || self.site_oracle.has_moved
-            || options.extras != Extras::NONE;
+            || excuse_if(
+                self.site_oracle.has_moved,
+                RESYNC,
+                "a placement has changed",
+            )
+            || excuse_if(
+                self.damages
+                    .iter()
+                    .any(|it| it.affects_directory(consumer.began_at)),
+                RESYNC,
+                "a directory was lost since the snapshot",
+            );
         has_reason
             .then_some(())
             .ok_or_else(|| Broken::new(RESYNC, self.now, format!("{response:?}")))

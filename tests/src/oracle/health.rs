@@ -14,11 +14,14 @@ use bytes::Bytes;
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
-use self::hindrance::{Refusals, Route, merging_key};
+use self::hindrance::{FailureCause, Refusals, Route, merging_key};
 use crate::{
-    clients::{history::index_of, workload::Call},
+    clients::{
+        history::{Op, index_of},
+        workload::Call,
+    },
     oracle::{
-        availability::{Count, is_refusal, refused, stalled, unreadable},
+        availability::{Count, PROMISE, is_refusal, refused, stalled, unreadable},
         excuse, excuse_if,
         session::Read,
     },
@@ -34,6 +37,8 @@ const BUDGET_MIN: u64 = 2_500_000_000;
 
 /// How long a node may take to notice which nodes it cannot reach, in nanoseconds.
 const NOTICED: u64 = 3_000_000_000;
+
+const RECOVERED: &str = "a node or a link has just recovered";
 
 /// The bucket's limit of siblings.
 const SIBLINGS_MAX: usize = 100;
@@ -70,8 +75,6 @@ pub struct Health {
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// The records of counters and documents that were damaged, by node and token.
-    pub(crate) damaged: BTreeSet<(usize, u64)>,
     /// The excused refusals that no success has followed yet.
     refusals: BTreeMap<Route, Refusals>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
@@ -111,7 +114,7 @@ impl Health {
             ring_changed: 0,
             adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
-            damaged: BTreeSet::new(),
+
             refusals: BTreeMap::new(),
             owed: 0,
         }
@@ -130,6 +133,12 @@ impl Health {
     /// Records that a node has adopted a cluster configuration.
     pub fn adopted(&mut self, node: usize, config: &Arc<ClusterConfig>, now: u64) {
         self.adoptions[node].insert(now, Arc::clone(config));
+    }
+
+    /// Returns the epoch that a node had last adopted at the given time; zero for the founding one.
+    pub(super) fn epoch_at(&self, node: usize, at: u64) -> u64 {
+        let adopted = self.adoptions[node].range(..=at).next_back();
+        adopted.map_or(0, |(_, config)| config.epoch.get())
     }
 
     /// Records that the ring has changed.
@@ -226,10 +235,74 @@ impl World {
         healthy
     }
 
+    /// Returns whether `node` and all owners of a key, in all sites, have been healthy and connected.
+    fn reaches_all_copies(&self, node: usize, key: u32, since: u64) -> bool {
+        let owners = &self.layout.owners[index_of(key)];
+        let healthy = self.healthy_around(node, owners, since);
+        healthy.contains(&node)
+            && owners.iter().all(|owner| {
+                healthy.contains(owner)
+                    && self.is_well(*owner, Degree::HasRoom, since)
+                    && !self.is_damaged(*owner, key, since)
+            })
+    }
+
+    /// Returns whether a fault may have kept `node` from consulting an owner since the write `op` began.
+    pub(super) fn is_disturbed(&self, node: usize, op: &Op) -> bool {
+        let since = op.started.saturating_sub(SETTLED);
+        let nodes = [&[node], &self.layout.owners[index_of(op.key)][..]].concat();
+        !self.reaches_all_copies(node, op.key, since)
+            || !self.rings.is_stable()
+            || since <= self.health.ring_changed
+            || self.has_unreliable_link(&nodes, since)
+            || nodes
+                .iter()
+                .any(|node| self.health.refused_at[*node] >= Some(since))
+    }
+
+    /// Counts a refusal by a node that may not know the owners of keys.
+    pub(crate) fn excuse_outdated_node(&self, waiting: &Waiting, response: &Response) {
+        let attempt = &waiting.attempt;
+        let is_checked = self.plain_key(&attempt.call).is_some()
+            || merging_key(&attempt.request).is_some()
+            || matches!(attempt.call, Call::Feed(_));
+        if is_checked && matches!(response, Response::Error(error) if is_refusal(error)) {
+            excuse(
+                PROMISE,
+                "the asked node is not registered, or lacks the newest ring",
+            );
+        }
+    }
+
+    /// Checks the refusal of a request whose quorum `promised` does not model: a conditional write, or a
+    /// request that needs another site. It must succeed soon if all owners are healthy.
+    fn check_wide_refusal(&mut self, node: usize, key: u32, waiting: &Waiting, error: &ErrorBody) {
+        let since = waiting
+            .deadline
+            .saturating_sub(waiting.attempt.budget + SETTLED);
+        if since == 0 || !self.reaches_all_copies(node, key, since) || self.is_crowded(key) {
+            return excuse(
+                PROMISE,
+                "a conditional or cross-site request lacks a healthy owner",
+            );
+        }
+        let cause = self.hindrance(node, &self.layout.owners[index_of(key)], waiting);
+        let cause = cause.unwrap_or(FailureCause::Passing(
+            "a conditional or cross-site request needs more rounds",
+        ));
+        self.excuse_refusal(PROMISE, Route::of(node, key.into(), waiting), cause, error);
+    }
+
     /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
     pub(crate) fn check_refusal_of(&mut self, node: usize, waiting: &Waiting, response: &Response) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
+            // This is the response that the client asked for.
+            if self.health.cancelled.contains(&waiting.attempt.serial)
+                && error.message.contains("cancelled by its client")
+            {
+                return;
+            }
             if is_read && !self.faulty {
                 return self.check_unread(node, waiting, error);
             }
@@ -251,13 +324,38 @@ impl World {
         if error.is_none() {
             self.health.refusals.remove(&route);
         }
+        // A site serves by itself what asks for no other site, in a bucket with three replicas there.
+        let is_local = !self.options.sites.is_on()
+            || self.sites_of(node, &waiting.attempt) != u8::MAX
+                && self.owners_near(node, key).len() == 3;
+        let has_condition = |index| self.history.op(index).condition != Condition::None;
+        if !is_local || matches!(waiting.attempt.call, Call::Write(index) if has_condition(index)) {
+            if let Some(error) = error {
+                self.check_wide_refusal(node, key, waiting, error);
+            }
+            return;
+        }
         let enough = |settled| {
             let counts = self.promised(node, key, waiting, settled);
             counts.filter(|(healthy, needed)| healthy.suffices(*needed))
         };
-        let Some((healthy, needed)) = enough(SETTLED) else {
+        // Members that exchange heartbeats with all others notice a recovery without waiting for gossip.
+        let is_in_touch = self.options.circles > 1
+            && !self.options.sites.is_on()
+            && self
+                .rings
+                .newest()
+                .ring
+                .member(self.processes[node].id)
+                .is_some();
+        let settled = if is_in_touch && error.is_some() {
+            NOTICED
+        } else {
+            SETTLED
+        };
+        let Some((healthy, needed)) = enough(settled) else {
             if error.is_some() && enough(0).is_some() {
-                excuse("availability", "a node or a link has just recovered");
+                excuse(PROMISE, RECOVERED);
             }
             return;
         };
@@ -274,7 +372,7 @@ impl World {
             }
             Some(error) => {
                 if let Some(hindrance) = hindrance {
-                    return self.excuse_refusal(route, hindrance, error);
+                    return self.excuse_refusal(PROMISE, route, hindrance, error);
                 }
                 let name = &self.processes[node].name;
                 let ruling = refused(name, key, healthy, needed, error, self.now);
@@ -354,7 +452,7 @@ impl World {
             self.hear_each_other(node, other, since) && self.is_well(other, degree, since)
         };
         let is_sound =
-            |owner: &&usize| answers(**owner) && !self.rotted.contains(&(**owner, read.key));
+            |owner: &&usize| answers(**owner) && !self.is_damaged(**owner, read.key, since);
         let replicas = owners.iter().filter(is_sound).count();
         let ring = &self.rings.newest().ring;
         let fallbacks = (0..self.processes.len()).filter(|other| {
@@ -407,20 +505,26 @@ impl World {
         };
         let is_auditor = waiting.attempt.client == self.options.workload.clients;
         let owners = &self.layout.owners[index_of(read.key)];
-        let harmed = |node: &usize| self.rotted.contains(&(*node, read.key));
         // Nodes need time to reconnect after a partition has ended.
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let hears = |owner: &usize| self.hear_each_other(node, *owner, began);
         // A node outside the ring is unknown to some members just after it starts.
         let id = self.processes[node].id;
         let is_member = self.rings.newest().ring.member(id).is_some();
-        let may_refuse = !self.options.has_usual_limits();
-        if is_auditor
-            && is_member
-            && !may_refuse
-            && !owners.iter().any(harmed)
-            && owners.iter().all(hears)
-            && error.code != ErrorCode::Overloaded
+        let harmed = |node: &usize| self.is_damaged(*node, read.key, began);
+        let is_busy = !self.options.has_usual_limits()
+            && self.health.refused_at.iter().any(|at| *at >= Some(began));
+        let has_cause = !is_auditor
+            || !is_member
+            || is_busy
+            || owners.iter().any(harmed)
+            || !owners.iter().all(hears);
+        if error.code != ErrorCode::Overloaded
+            && !excuse_if(
+                has_cause,
+                PROMISE,
+                "a read fails while the last faults are repaired",
+            )
         {
             let name = &self.processes[node].name;
             let broken = unreadable(name, read.key, error, self.now);
@@ -461,12 +565,6 @@ impl World {
         let began = waiting.deadline.saturating_sub(attempt.budget);
         let since = began.checked_sub(settled)?;
         let newest = self.rings.newest();
-        // A site answers by itself what asks for no other site, in a bucket with three replicas there.
-        let is_local =
-            self.sites_of(node, attempt) != u8::MAX && self.owners_near(node, key).len() == 3;
-        if self.options.sites.is_on() && !is_local {
-            return None;
-        }
         let all = self.healthy_around(node, &self.owners_near(node, key), since);
         if !all.contains(&node) {
             return None;
@@ -487,7 +585,7 @@ impl World {
         let replicas = |degree: Degree| {
             let sound = |node: &&usize| {
                 owners.contains(node)
-                    && !self.rotted.contains(&(**node, key))
+                    && !self.is_damaged(**node, key, since)
                     && self.is_well(**node, degree, since)
             };
             all.iter().filter(sound).count()
@@ -496,11 +594,6 @@ impl World {
             return None;
         };
         let op = self.history.op(index);
-        if op.condition != Condition::None {
-            // A conditional write may fail: it needs an additional quorum read, for which its timeout may be
-            // too short.
-            return None;
-        }
         let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
         let stored = replicas(Degree::Stores);
         let roomy = replicas(Degree::HasRoom);

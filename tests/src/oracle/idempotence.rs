@@ -31,21 +31,23 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> C
 }
 
 /// Checks the case that a different write was acknowledged under the operation id of an earlier one, which
-/// nodes should refuse. It is tolerated if a node has crashed since, if replicas may have forgotten the id,
-/// or if they know only the id and so take the second write for a retry. `deaths` counts the crashes so far.
-pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> CheckResult {
+/// nodes should refuse. It is tolerated if replicas may have forgotten the id, or if they know only the id
+/// and so take the second write for a retry. A retry also proceeds if no replica with the id responds:
+/// `is_disturbed` says whether a fault may have hidden one.
+pub fn reused(history: &History, index: OpIndex, is_disturbed: bool, at: u64) -> CheckResult {
     let op = history.op(index);
     let since = history.ids[index_of(op.key)] - op.ids_before;
-    let was_seen = op.replaced.is_some() || history.was_seen(index) || op.reuse == Reuse::Minted;
+    let was_seen =
+        op.replaced.is_some() || history.was_seen(index) || op.may_hide() || !op.stamps.is_empty();
     if excuse_if(
         was_seen,
         PROMISE,
-        "an id is reused after its write was seen",
+        "an id is reused after its write may have been replaced",
     ) || excuse_if(since > WINDOW, PROMISE, "an id is reused after many others")
         || excuse_if(
-            op.deaths != deaths,
+            is_disturbed || op.w == 1,
             PROMISE,
-            "an id is reused after a crash",
+            "an id is reused while a quorum may miss it",
         )
         || excuse_if(
             !op.prompt,

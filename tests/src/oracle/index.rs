@@ -195,7 +195,9 @@ impl World {
         let mut others = asked.reads.iter().filter(|read| !hits.contains(&read.key));
         match others.find(|read| self.is_owed(asked, page, &self.as_answered(read))) {
             Some(read) => {
-                let owed: Vec<_> = self.owed_values(&self.as_answered(read)).collect();
+                let owed: Vec<_> = self
+                    .owed_values(&self.as_answered(read), |_| true)
+                    .collect();
                 broken(format!("key {} is missed, with {owed:?}", read.key))
             }
             None => Ok(()),
@@ -207,16 +209,23 @@ impl World {
     fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
         let writes = self.history.dots[index_of(read.key)].values();
         let positions = |op: OpIndex| self.positions(asked, op, self.history.op(op).value.as_ref());
-        self.owed_values(read)
-            .any(|op| positions(op).any(|position| asked.spans(page, &position)))
+        self.owed_values(read, |op| {
+            positions(op).any(|position| asked.spans(page, &position))
+        })
+        .next()
+        .is_some()
             && writes
                 .flat_map(|op| positions(*op))
                 .all(|position| asked.is_ahead(&position))
             && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
     }
 
-    /// Returns the values that a read must see, and that nothing may have replaced.
-    pub(super) fn owed_values(&self, read: &Read) -> impl Iterator<Item = OpIndex> {
+    /// Returns the missing values that a read must see, and that nothing may have replaced.
+    pub(super) fn owed_values(
+        &self,
+        read: &Read,
+        is_missing: impl Fn(OpIndex) -> bool,
+    ) -> impl Iterator<Item = OpIndex> {
         let history = &self.history;
         let stands = move |op: OpIndex| {
             let least = history.op(op).stamps.iter().min();
@@ -234,7 +243,11 @@ impl World {
             .iter()
             .chain(read.latest.iter().map(|(_, known)| known));
         known
-            .filter(move |known| stands(known.op) && self.session.reaches(read.key, read.r, known))
+            .filter(move |known| {
+                is_missing(known.op)
+                    && stands(known.op)
+                    && self.session.reaches(read.key, read.r, known)
+            })
             .map(|known| known.op)
     }
 }

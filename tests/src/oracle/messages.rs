@@ -174,13 +174,8 @@ impl World {
         if epoch < config.epoch && !config.admits(epoch, Token::new(token)) {
             return;
         }
-        // A node that lost its data directory must refuse records that were read before the loss. Skip this
-        // check in runs with the `clone` fault: a directory copied from another node may not know of that
-        // duty.
-        let lost = self
-            .rings
-            .lost(process.id)
-            .filter(|_| !self.options.extras.clone);
+        // A node that lost its data directory must refuse records that were read before the loss.
+        let lost = self.rings.lost(process.id);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
         let least = least.filter(|least| config.suspends(process.id) && gc_epoch < *least);
         let known = config.epoch.max(epoch);
@@ -320,7 +315,12 @@ impl World {
         if taken.known < config.epoch && config.fences(Token::new(taken.token)) {
             return Err(receipts::across(name, taken.known, config.epoch, self.now));
         }
-        match taken.too_old.filter(|_| taken.sound == 0) {
+        let is_clone = self.options.extras.clone && self.touched.contains(&node);
+        let reason = "a copied directory may not know of the loss";
+        match taken
+            .too_old
+            .filter(|_| taken.sound == 0 && !excuse_if(is_clone, age::PROMISE, reason))
+        {
             Some(least) => Err(age::too_old(name, least, self.now)),
             None => Ok(()),
         }
@@ -397,7 +397,14 @@ impl World {
                 collected.is_none_or(|collected| !collected.dominates(vector))
             }
         };
-        if is_current || self.excuses_copy(age::PROMISE, node, number) {
+        if is_current
+            || self.excuses_copy(
+                age::PROMISE,
+                node,
+                number,
+                self.latest_write_in(number, vector),
+            )
+        {
             return Ok(());
         }
         let name = &self.processes[node].name;
@@ -457,15 +464,15 @@ impl World {
         };
         let vector = gone.version_set.version_vector();
         let collected = self.collected_vectors.get(&number);
-        if collected.is_some_and(|collected| collected.dominates(vector)) {
+        // An empty record replaces a damaged one that no other replica has.
+        if vector.is_empty() || collected.is_some_and(|collected| collected.dominates(vector)) {
             return Ok(());
         }
         let has = |other: usize| {
-            (other != node
+            other != node
                 && self
                     .record(other, number)
-                    .is_some_and(|record| record.version_set.version_vector().dominates(vector)))
-                || self.excuses_copy(handover::PROMISE, other, number)
+                    .is_some_and(|record| record.version_set.version_vector().dominates(vector))
         };
         let known = machine.view().config();
         let newest = self.rings.newest();
@@ -477,6 +484,19 @@ impl World {
         };
         let mut lacks: Vec<Vec<usize>> = rings.flatten().map(lacking).collect();
         if lacks.iter().any(Vec::is_empty) {
+            return Ok(());
+        }
+        let since = self.latest_write_in(number, vector);
+        let is_lost = |owners: &Vec<usize>| {
+            owners
+                .iter()
+                .all(|owner| self.is_damaged(*owner, number, since))
+        };
+        if excuse_if(
+            lacks.iter().any(is_lost),
+            handover::PROMISE,
+            "a copy was damaged",
+        ) {
             return Ok(());
         }
         let lacking = lacks.swap_remove(0);
@@ -589,15 +609,14 @@ impl World {
         };
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
-        if excuse_if(again, rebuilt::PROMISE, "the directory was lost again")
-            || excuse_if(
-                lost.ring != before.ring.hash(),
-                rebuilt::PROMISE,
-                "the ring has changed since the loss",
-            )
-        {
-            return Ok(());
-        }
+        let is_excused = || {
+            excuse_if(again, rebuilt::PROMISE, "the directory was lost again")
+                || excuse_if(
+                    lost.ring != before.ring.hash(),
+                    rebuilt::PROMISE,
+                    "the ring has changed since the loss",
+                )
+        };
         let owned = |key: u32| self.layout.owners[index_of(key)].contains(&node);
         let mut owned_by: BTreeSet<u32> = (0..)
             .take(self.layout.owners.len())
@@ -618,7 +637,9 @@ impl World {
                 **other != node && again.is_none_or(|again| *again < lost.at)
             };
             let mut others = others.filter(sound);
-            if let Some(other) = others.find(|other| self.covers(**other, index)) {
+            if let Some(other) = others.find(|other| self.covers(**other, index))
+                && !is_excused()
+            {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
                 return Err(rebuilt::lacks(name, op.key, index, other, self.now));

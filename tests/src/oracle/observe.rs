@@ -33,7 +33,6 @@ use crate::{
         strong::StrongOpId,
         workload::{Attempt, Call, versions},
     },
-    options::Extras,
     oracle::{
         Broken, CheckResult, Listing, availability, bounds, causality, conditional, contexts,
         durability, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
@@ -66,6 +65,12 @@ impl World {
             events.push((node, event.clone()));
         }
         self.message_oracle.record(node, event, self.now);
+        if matches!(
+            event,
+            NodeEvent::Fenced { .. } | NodeEvent::Rebuilding { .. }
+        ) {
+            self.record_directory_damage(node);
+        }
         match event {
             NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
                 self.counters.minted(op.id, self.now);
@@ -161,23 +166,6 @@ impl World {
         }
     }
 
-    /// Returns whether injected disk damage explains why a node's Merkle tree differs from its stored
-    /// records.
-    fn excuses_tree(&self, node: usize) -> bool {
-        excuse_if(
-            self.is_disk_harmed(node),
-            merkle::PROMISE,
-            "the disk was damaged",
-        )
-    }
-
-    /// Returns whether the run has changed a node's records behind its back.
-    pub(super) fn is_disk_harmed(&self, node: usize) -> bool {
-        self.rotted.iter().any(|(harmed, _)| *harmed == node)
-            || self.strong.harmed.contains(&node)
-            || self.options.extras.lying_disk
-    }
-
     /// Checks that the Merkle tree that a starting node loads matches its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
         let ruling = merkle::stored_truth(&self.processes[node], self.now);
@@ -188,13 +176,17 @@ impl World {
 
     /// Checks the pieces on every disk. A record that was destroyed by damage may leave its pieces behind.
     pub(crate) fn check_pieces(&self) -> CheckResult {
-        let mut rulings = self
-            .processes
+        self.processes
             .iter()
-            .map(|process| pieces::match_records(process, self.now))
-            .enumerate();
-        let broken = rulings.find(|(node, ruling)| ruling.is_err() && !self.excuses_tree(*node));
-        broken.map_or(Ok(()), |(_, ruling)| ruling)
+            .enumerate()
+            .try_for_each(|(node, process)| {
+                let is_excused = |piece: &Bytes| {
+                    self.excuses_entry(pieces::PROMISE, node, |key| {
+                        piece.starts_with(&key.store_key())
+                    })
+                };
+                pieces::match_records(process, is_excused, self.now)
+            })
     }
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
@@ -339,6 +331,10 @@ impl World {
             }
             (&Call::Swap(known, newest), _) => self
                 .check_swap(known, newest, &attempt.request, response)
+                .or_else(|broken| {
+                    let is_excused = self.excuses_swap(node, &attempt.request, newest);
+                    is_excused.then_some(()).ok_or(broken)
+                })
                 .map(|()| None),
             (Call::Token(number), _) => self
                 .check_token(*number, &attempt.request, response)
@@ -363,7 +359,8 @@ impl World {
             )
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
             (Call::Reuse(index), Response::Written(_)) => {
-                idempotence::reused(&self.history, *index, self.deaths, self.now)?;
+                let is_disturbed = self.is_disturbed(node, self.history.op(*index));
+                idempotence::reused(&self.history, *index, is_disturbed, self.now)?;
                 Ok(None)
             }
             (Call::Write(index), Response::Written(reply)) => {
@@ -460,7 +457,7 @@ impl World {
         let lasts = is_spread && fallbacks == 0 && !self.session.is_moot(read);
         if self.options.replicas < read.r + W_BUCKET && lasts {
             for &index in shown {
-                if self.is_forgotten(read.key, index) {
+                if self.is_forgotten(read, index) {
                     continue;
                 }
                 let history = &mut self.history;
@@ -480,15 +477,13 @@ impl World {
     /// Returns whether a replica's disk was damaged, and does not hold this operation again yet. The
     /// replica's cache may still show the operation, so a quorum read that returns it does not prove
     /// that W disks hold it.
-    fn is_forgotten(&self, key: u32, index: OpIndex) -> bool {
-        let mut owners = self.layout.owners[index_of(key)].iter();
-        owners.any(|&node| self.rotted.contains(&(node, key)) && !self.covers(node, index))
-    }
-
-    /// Returns whether injected disk damage explains why a node lacks a version of a key.
-    pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
-        let is_damaged = self.rotted.contains(&(node, key));
-        excuse_if(is_damaged, promise, "a copy was damaged")
+    fn is_forgotten(&self, read: &Read, index: OpIndex) -> bool {
+        let owners = &self.layout.owner_names[index_of(read.key)];
+        (0..self.processes.len()).any(|node| {
+            self.is_damaged(node, read.key, read.started)
+                && owners.contains(&self.layout.names[node])
+                && !self.covers(node, index)
+        })
     }
 
     /// Returns the replicas that have acknowledged a write. The oracles reckon with three replicas. Of more,
@@ -508,6 +503,7 @@ impl World {
         let op = &mut self.history.ops[index.at()];
         let members = self.rings.fewest_since(op.started);
         let key = op.key;
+        let started = op.started;
         let wanted = op.w;
         let w = op.w.min(members);
         if !matches!(op.outcome, OpStatus::Acknowledged { .. }) {
@@ -527,7 +523,8 @@ impl World {
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_kept(node, index))
-                && !node.is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key))
+                && !node
+                    .is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key, started))
             {
                 missing.push(name.clone());
             }
@@ -542,10 +539,13 @@ impl World {
                 all.partition(|node| self.is_on_disk(*node, index, &mut last));
             holders = own.len();
             // A node that received the copy may have lost it since.
-            let harmed = |node: usize| self.rotted.contains(&(node, key));
-            let had = |node: &&usize| self.is_kept(**node, index) || harmed(**node);
-            let had = not.iter().filter(had);
-            if usize::from(w) <= holders + had.count() {
+            let (kept, not): (Vec<usize>, Vec<usize>) =
+                not.into_iter().partition(|node| self.is_kept(*node, index));
+            let lacking = usize::from(w).saturating_sub(holders + kept.len());
+            let lost = not
+                .iter()
+                .filter(|node| self.excuses_copy(durability::PROMISE, **node, key, started));
+            if lost.take(lacking).count() == lacking {
                 missing.clear();
             }
         }
@@ -553,11 +553,13 @@ impl World {
         // A copy may have been damaged between its sync and this answer. Then later reads can rely on
         // one copy fewer.
         let w = w.min(holders).min(self.primaries_of_three(reply));
-        // If the only replica loses its directory or this record, only fallbacks hold the write,
-        // and reads need not ask those.
+        // If the only replica is damaged, only fallbacks may be left with the write, and reads need not ask
+        // those. `Session::damaged` allows for later damage.
         let alone = reply.primaries == 1 && reply.hinted > 0;
-        let options = &self.options;
-        let may_lose = options.extras != Extras::NONE || options.classes.harm_records();
+        let may_lose = (0..self.processes.len()).any(|node| {
+            self.is_damaged(node, key, started)
+                && reply.durable_on.contains(&self.layout.names[node])
+        });
         let reason = "the only replica that holds a write may lose it";
         let is_excused = excuse_if(alone && may_lose, durability::PROMISE, reason);
         let w = if is_excused { 0 } else { w };
@@ -701,6 +703,7 @@ impl World {
 
     /// Checks the invariants that hold at any time.
     pub(crate) fn audit(&mut self) {
+        self.record_repairs();
         if self.faulty {
             let node = self.queries.some_node(self.processes.len());
             self.check_entries(node);

@@ -2,22 +2,27 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use quorate_core::storage::{Table, pieces};
 
 use super::{Broken, CheckResult};
 use crate::process::Process;
 
-const PROMISE: &str = "pieces (P1)";
+pub(super) const PROMISE: &str = "pieces (P1)";
 
-/// Checks the pieces on the disk of a process.
-pub fn match_records(process: &Process, at: u64) -> CheckResult {
+/// Checks the pieces on the disk of a process. `is_excused` receives the key of each missing or stray piece.
+pub fn match_records(
+    process: &Process,
+    is_excused: impl Fn(&Bytes) -> bool,
+    at: u64,
+) -> CheckResult {
     let records = process.disk.objects().unwrap_or_default();
     let listed = records
         .iter()
         .flat_map(|(key, record)| pieces::keys(key, record));
     let listed: BTreeSet<_> = listed.collect();
     let stored: BTreeSet<_> = process.disk.keys(Table::Pieces).into_iter().collect();
-    if listed == stored {
+    if listed.symmetric_difference(&stored).all(is_excused) {
         return Ok(());
     }
     let missing = listed.difference(&stored).count();

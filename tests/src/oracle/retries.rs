@@ -17,6 +17,17 @@ impl World {
         self.options.classes.clock && self.options.may_be_wrong(1) || self.clocks_were_wrong
     }
 
+    /// Returns the median of the members' wall clocks in unix milliseconds, which defines cluster time.
+    fn median_clock_ms(&self) -> u64 {
+        let members = self.rings.newest().ring.members().iter();
+        let mut clocks: Vec<u64> = members
+            .filter_map(|member| self.number(member.id))
+            .map(|node| self.processes[node].clock.moment(self.now).wall_ms)
+            .collect();
+        clocks.sort_unstable();
+        clocks[(clocks.len() - 1) / 2]
+    }
+
     /// Records the cluster's time at which a node has minted a dot, if that need not be the true time.
     pub(crate) fn record_cluster_time(&mut self, node: usize, machine: &Node, event: &Event) {
         if let Event::Minted { op, .. } = event
@@ -52,7 +63,14 @@ impl World {
             )
         };
         let is_right = if error.limit == Some(Limit::FutureDate) {
-            time_ms(self.now) < in_id_ms || lacks_time()
+            // A node may still follow an earlier reading of any clock, but no clock explains an older date.
+            let mut offsets_ms = self
+                .processes
+                .iter()
+                .map(|process| process.clock.offset_min_ms);
+            time_ms(self.now).min(self.median_clock_ms()) < in_id_ms
+                || offsets_ms.any(|ms| unix_ms(self.now).saturating_add_signed(ms) < in_id_ms)
+                    && lacks_time()
         } else if error.limit == Some(Limit::RememberedOperations) {
             // A fold forgets too. Only simulated clusters fold within seconds.
             let folds_after = nanos(self.options.limits.tombstone_age);

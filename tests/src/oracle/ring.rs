@@ -65,6 +65,16 @@ impl Rings {
         earlier.map(|(config, _)| config).chain([&self.newest])
     }
 
+    /// Returns when the first node adopted this epoch or a later one.
+    #[must_use]
+    pub fn adopted_at(&self, epoch: u64) -> u64 {
+        let before = self
+            .earlier
+            .iter()
+            .rfind(|(config, _)| config.epoch.get() < epoch);
+        before.map_or(0, |(_, replaced)| *replaced)
+    }
+
     /// Returns whether no ring change is in progress.
     #[must_use]
     pub fn is_stable(&self) -> bool {

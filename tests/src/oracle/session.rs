@@ -45,6 +45,8 @@ pub struct Session {
     lost_at: Vec<Option<u64>>,
     /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
     put_back_at: Vec<Option<u64>>,
+    /// Per key: when one of its copies was last damaged in any way.
+    damaged_at: Vec<Option<u64>>,
     /// In a last-write-wins bucket: the oracle that checks reads by timestamp instead of by causality.
     pub latest: Option<Latest>,
 }
@@ -77,6 +79,7 @@ impl Session {
             fronts: vec![Vec::new(); keys],
             lost_at: vec![None; keys],
             put_back_at: vec![None; keys],
+            damaged_at: vec![None; keys],
             latest: lww.then(|| Latest::new(keys)),
         }
     }
@@ -108,6 +111,11 @@ impl Session {
         self.put_back_at[index_of(key)] = Some(at);
     }
 
+    /// Records that a copy of a key was damaged. Its repair cannot restore a write that no other replica has.
+    pub(super) fn damaged(&mut self, key: u32, at: u64) {
+        self.damaged_at[index_of(key)] = Some(at);
+    }
+
     /// Returns whether every set of `r` replicas includes one that holds this write.
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
@@ -134,7 +142,8 @@ impl Session {
     /// Returns how many of the `w` replicas that held a write at time `at` a read with quorum `r` can still
     /// rely on. A replica that has since lost the record does not count.
     fn left(&self, key: u32, r: u8, w: u8, at: u64) -> u8 {
-        let lost = self.lost_at[index_of(key)].is_some_and(|lost| at <= lost);
+        let lost =
+            self.forgot_since(key, at) || w == 1 && self.damaged_at[index_of(key)] >= Some(at);
         let put_back = self.put_back_at[index_of(key)].is_some_and(|back| at <= back);
         w.saturating_sub(u8::from(lost) + u8::from(r == 1 && put_back))
     }
@@ -242,10 +251,9 @@ impl Session {
         if self.latest.is_some() {
             return Latest::answered(history, self, read, listing, shown);
         }
-        if excuse_if(self.is_moot(read), PROMISE, MOOT) {
-            return Ok(());
-        }
-        let reaches = |known: &Established| self.reaches(read.key, read.r, known);
+        let reaches = |known: &Established| {
+            self.reaches(read.key, read.r, known) && !excuse_if(self.is_moot(read), PROMISE, MOOT)
+        };
         let broken = |detail: String| Err(Broken::new(PROMISE, listing.at, detail));
         for &index in &listing.ops {
             let op = history.op(index);

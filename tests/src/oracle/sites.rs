@@ -26,10 +26,10 @@ use quorate_core::{
     node::Node,
     storage::{Command, RecordKey, Table, Write, feed::LogPosition, index},
 };
-use quorate_ring::{ClusterConfig, NodeId, Partition, RingEpoch};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
-use super::{Broken, CheckResult};
+use super::{Broken, CheckResult, excuse_if};
 use crate::{
     clients::{
         history::{OpIndex, index_of},
@@ -73,17 +73,27 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
     }
 }
 
-/// Returns the sites of each bucket in the new ring of a configuration.
+/// Returns the sites of each bucket in the rings of a configuration. Writes go to both during a change.
 fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
     let Ok(catalogue) = Catalogue::from_bytes(&config.buckets) else {
         return Vec::new();
     };
-    let buckets = catalogue
-        .list()
-        .into_iter()
-        .filter_map(|info| catalogue.find(&info.name).ok());
+    let buckets = catalogue.list().into_iter().flat_map(|info| {
+        let kept = info.kept().iter().map(|kept| &kept.contents);
+        let loading = info.open_load().map(|load| &load.contents);
+        let names = kept.chain(loading).chain([&info.name]);
+        names
+            .filter_map(|name| catalogue.find(name).ok())
+            .collect::<Vec<_>>()
+    });
+    let old = config
+        .old
+        .as_ref()
+        .filter(|_| config.phase != Phase::Stable);
     let sites = buckets.flat_map(|bucket| {
-        let sites = config.ring.counts(bucket.info.placement());
+        let placement = bucket.info.placement();
+        let rings = old.into_iter().chain([&config.ring]);
+        let sites = rings.flat_map(move |ring| ring.counts(placement));
         sites.map(move |(site, _)| (bucket.id, site.to_owned()))
     });
     sites.collect()
@@ -227,7 +237,7 @@ impl World {
     ) -> CheckResult {
         let ring = &self.rings.newest().ring;
         let placement = self.layout.placement;
-        if !self.options.sites.is_on() || self.site_oracle.has_moved {
+        if !self.options.sites.is_on() {
             return Ok(());
         }
         let serving = ring.serving(
@@ -243,7 +253,13 @@ impl World {
                 SITES[self.options.sites.site(*node)] == owners.site
                     && reply.durable_on.contains(name)
             });
-            if there.count() < owners.nodes.len().min(self.history.op(index).w.into()) {
+            if there.count() < owners.nodes.len().min(self.history.op(index).w.into())
+                && !excuse_if(
+                    self.may_follow_other_placement(index, reply),
+                    LOCAL,
+                    "the placement changes",
+                )
+            {
                 let detail = format!(
                     "{index:?} has too few copies in {}: {:?}",
                     owners.site, reply.durable_on
@@ -252,6 +268,17 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the placement may have changed since an epoch in which a node stored this write.
+    fn may_follow_other_placement(&self, index: OpIndex, reply: &WriteReply) -> bool {
+        let holders = (0..self.processes.len())
+            .filter(|node| reply.durable_on.contains(&self.layout.names[*node]));
+        let epochs = holders.map(|node| self.health.epoch_at(node, self.history.op(index).started));
+        let mut configs = self
+            .rings
+            .since(self.rings.adopted_at(epochs.min().unwrap_or(0)));
+        self.site_oracle.has_moved && configs.any(|config| config.phase != Phase::Stable)
     }
 
     /// Checks a message that a node sends.
@@ -287,8 +314,12 @@ impl World {
                 let name = (relay.coordinator, relay.id, self.options.sites.site(to));
                 let sent = (relay.epoch, relay.gc_epoch);
                 if relay.coordinator == me {
-                    if self.site_oracle.relayed.insert(name, sent).is_some()
-                        && self.options.ring_interval.is_none()
+                    // A coordinator starts a write again in a new epoch.
+                    if self
+                        .site_oracle
+                        .relayed
+                        .insert(name, sent)
+                        .is_some_and(|(epoch, _)| epoch == relay.epoch)
                     {
                         return broken(RELAY, "sends a write to a site twice");
                     }

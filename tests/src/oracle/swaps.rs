@@ -29,7 +29,7 @@ pub(crate) const BUCKET: &str = "loaded";
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 /// The key that ordinary clients write.
 pub(crate) const CLIENTS_KEY: &str = "w";
-const PROMISE: &str = "bulk load";
+pub(super) const PROMISE: &str = "bulk load";
 /// Clocks that are this close to the true time must agree with each other.
 const CLOCK_ERROR_MAX_MS: u64 = 100;
 
@@ -39,8 +39,6 @@ pub(crate) struct Swaps {
     by_epoch: BTreeMap<u64, Bucket>,
     /// The contents that the operator has asked to free.
     pub(crate) freed: BTreeSet<String>,
-    /// True once a node has lost its data directory, and with it records and its configuration.
-    pub(crate) has_lost_data: bool,
     /// The number of swaps and rollbacks.
     pub(crate) count: u64,
     has_read: bool,
@@ -214,8 +212,7 @@ impl World {
             }
             _ => true,
         };
-        let is_harmed = oracle.has_lost_data || !self.node_loss.dead.is_empty();
-        if is_right || excuse_if(is_harmed, PROMISE, "a node has lost its data") {
+        if is_right {
             return Ok(());
         }
         let detail =

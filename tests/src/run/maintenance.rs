@@ -13,7 +13,7 @@ use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
     clients::history::index_of,
-    options::{Extras, Options, STRONG_BUCKET},
+    options::{Options, STRONG_BUCKET},
     oracle::{CheckResult, maintenance, tokens},
     world::{
         Event, World,
@@ -92,9 +92,8 @@ impl World {
     ///
     /// If damage is not found or not repaired in time.
     pub(crate) fn scrub_everything(&mut self) -> CheckResult {
-        // Skip the scrub test if the run has failed, or if it damaged whole data directories: more damage
-        // could destroy the last copy.
-        if self.broken.is_some() || self.options.extras != Extras::NONE {
+        // After a lying disk, more damage could destroy the last copy.
+        if self.broken.is_some() || self.options.extras.lying_disk {
             return Ok(());
         }
         let damaged = self.damage_some();

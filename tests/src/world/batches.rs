@@ -110,7 +110,10 @@ impl World {
         for message in messages {
             match self.strong.delay(self.now, to, &message) {
                 0 => punctual.push(message),
-                delay => self.plan_delivery(first + delay, from, to, vec![message]),
+                delay => {
+                    self.network.record_delay(from, to, first + delay);
+                    self.plan_delivery(first + delay, from, to, vec![message]);
+                }
             }
         }
         self.plan_delivery(first, from, to, punctual);

@@ -22,6 +22,8 @@ pub struct Clock {
     booted_at: u64,
     drift_ppm: u64,
     wall_offset_ms: u64,
+    /// The lowest offset from the true time that the wall clock has had, in milliseconds.
+    pub(crate) offset_min_ms: i64,
 }
 
 /// A bias that is added to each clock offset, so that the stored offset is never negative.
@@ -36,6 +38,7 @@ impl Clock {
             booted_at: 0,
             drift_ppm,
             wall_offset_ms: OFFSET_ZERO_MS,
+            offset_min_ms: wall_offset_ms,
         };
         clock.set_offset(wall_offset_ms);
         clock
@@ -48,6 +51,7 @@ impl Clock {
 
     /// Sets how far the wall clock is ahead of the true time.
     pub fn set_offset(&mut self, offset_ms: i64) {
+        self.offset_min_ms = self.offset_min_ms.min(offset_ms);
         self.wall_offset_ms = OFFSET_ZERO_MS.saturating_add_signed(offset_ms);
     }
 

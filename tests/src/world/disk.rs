@@ -374,6 +374,13 @@ impl Disk {
         self.rot_as(key, rot)
     }
 
+    /// Like [`rot`](Self::rot), but scans can still pass the object. Only a write repairs an unreadable
+    /// object here, and a former owner gets none. The real engine drops the block: see `lose_block`.
+    pub fn rot_readable(&mut self, key: &Bytes) -> bool {
+        let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate]);
+        self.rng.chance(500_000) && self.rot_piece(key) || self.rot_as(key, rot)
+    }
+
     /// Damages one stored object in this way; false if it is not there.
     pub fn rot_as(&mut self, key: &Bytes, rot: Rot) -> bool {
         let engine = self.worker.engine_mut();

@@ -57,7 +57,30 @@ struct Link {
     /// The time until which held-back messages still arrive after the link was restored. Without
     /// reordering, later messages wait for them.
     held_until: u64,
+    /// Until when each kind of [`Trouble`] has affected a message.
+    troubled_until: [Option<u64>; 3],
 }
+
+/// What can happen to a message on a link that is not cut.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Trouble {
+    /// It was lost at random.
+    Loss,
+    /// It got an extra delay.
+    Delay,
+    /// Queueing and transmission took longer than `CONGESTED`.
+    Congestion,
+}
+
+impl Link {
+    fn record(&mut self, trouble: Trouble, until: u64) {
+        let known = &mut self.troubled_until[trouble as usize];
+        *known = Some(until).max(*known);
+    }
+}
+
+/// A link is congested while it needs more than this many nanoseconds to transmit its queue.
+const CONGESTED: u64 = 50_000_000;
 
 /// The longest time that a message may wait for its link, in nanoseconds. Beyond that, the link drops the
 /// message, as a full queue does.
@@ -123,6 +146,7 @@ impl Network {
         }
         if self.rng.chance(self.options.loss) {
             self.counts.lost += 1;
+            link.record(Trouble::Loss, now);
             return Arrivals::default();
         }
         let takes = self.options.busy + self.transmission(bytes);
@@ -150,6 +174,12 @@ impl Network {
         link.free_at = link.free_at.max(now) + takes;
         let delay = delay * link.slowness * link.burden + tail + link.distance;
         let at = link.free_at.max(link.clogged_until) + delay;
+        if now + CONGESTED < link.free_at {
+            link.record(Trouble::Congestion, at);
+        }
+        if tail != 0 {
+            link.record(Trouble::Delay, at);
+        }
         if self.options.reorder {
             counts.overtaking += u64::from(at < link.last_arrival);
             link.last_arrival = at.max(link.last_arrival);
@@ -190,6 +220,21 @@ impl Network {
     #[must_use]
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.links[from * self.nodes + to].cut
+    }
+
+    /// Returns whether a link between two of `nodes` has had this trouble at any time from `since` on.
+    pub(crate) fn has_had(&self, trouble: Trouble, nodes: &[usize], since: u64) -> bool {
+        let mut links = nodes.iter().flat_map(|from| {
+            nodes
+                .iter()
+                .map(move |to| &self.links[from * self.nodes + to])
+        });
+        links.any(|link| link.troubled_until[trouble as usize] >= Some(since))
+    }
+
+    /// Records that a message was delayed on purpose until the given time.
+    pub(super) fn record_delay(&mut self, from: usize, to: usize, until: u64) {
+        self.links[from * self.nodes + to].record(Trouble::Delay, until);
     }
 
     /// Returns whether some links are slower than usual.

@@ -189,7 +189,7 @@ impl World {
         let shown = Shown {
             versions: &got.siblings,
             sure_before,
-            is_strict: !self.options.sloppy && self.touched.is_empty(),
+            is_strict: !self.options.sloppy,
             at: self.now,
         };
         let members = &mut self.counters.members;

@@ -5,7 +5,7 @@ use quorate_wire::{ErrorCode, Response};
 use super::{BUDGET_MIN, Degree, SETTLED};
 use crate::{
     clients::workload::Call,
-    oracle::{Broken, feed::PROGRESS},
+    oracle::{Broken, damage::Damage, excuse_if, feed::PROGRESS},
     process::Waiting,
     world::World,
 };
@@ -23,22 +23,18 @@ impl World {
         };
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let since = began.saturating_sub(SETTLED);
-        let is_calm = self.options.delivers_in_time()
+        let nodes: Vec<usize> = (0..self.processes.len()).collect();
+        let is_damaged =
+            |it: &Damage| it.affects_directory(since) || it.affects_record(since, |_| true);
+        let is_calm = !self.has_unreliable_link(&nodes, since)
             && self.options.has_usual_limits()
-            && self.options.strong.late == 0
             && self.rings.is_stable()
             && self.health.changed.max(self.health.ring_changed) < since
-            && self
-                .health
-                .refused_at
-                .iter()
-                .flatten()
-                .all(|at| *at < began)
-            && self.rotted.is_empty()
-            && self.strong.harmed.is_empty();
+            && self.health.refused_at.iter().all(|at| *at < Some(began))
+            && !self.damages.iter().any(is_damaged);
         let has_long_timeout = waiting.attempt.budget >= BUDGET_MIN
             && !self.health.cancelled.contains(&waiting.attempt.serial);
-        if error.code != ErrorCode::Unavailable || !is_calm || !has_long_timeout {
+        if error.code != ErrorCode::Unavailable {
             return;
         }
         let all = 0..self.processes.len();
@@ -52,6 +48,16 @@ impl World {
             && present.iter().all(is_healthy)
             && ring.members().len() >= 3
             && ring.member(self.processes[node].id).is_some()
+            && !excuse_if(
+                !has_long_timeout,
+                PROGRESS,
+                "the request was cancelled, or its timeout is short",
+            )
+            && !excuse_if(
+                !is_calm,
+                PROGRESS,
+                "a fault, a limit or a ring change has affected a log",
+            )
         {
             let detail = format!(
                 "{} has a majority, and says: {error}",

@@ -7,13 +7,15 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Request};
 
-use super::{BUDGET_MIN, Degree, SETTLED};
+use super::{BUDGET_MIN, Degree, NOTICED, SETTLED};
 use crate::{
+    clients::history::index_of,
     oracle::{Broken, availability::PROMISE, excuse},
     process::Waiting,
     world::{
         World,
         layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
+        net::Trouble,
     },
 };
 
@@ -24,6 +26,8 @@ const BUDGET_HOPELESS: u64 = 500_000_000;
 
 const BLOCKED: &str =
     "late messages block a link to each majority of the owners, and two can outlast the timeout";
+
+const CONGESTED: &str = "a link of the request is congested";
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +77,6 @@ impl World {
         let healthy = self.healthy_around(node, owners, since);
         let is_changing =
             self.rings.newest().phase != Phase::Stable || since <= self.health.ring_changed;
-        let is_narrow = options.net.busy > 0 || options.net.bandwidth > 0;
-        let is_far = options.sites.is_on() || self.network.has_slow_links();
         let serves =
             |owner: &usize| healthy.contains(owner) && self.is_well(*owner, Degree::HasRoom, since);
         let needs_fallback = options.sloppy && !owners.iter().all(serves);
@@ -83,6 +85,66 @@ impl World {
                 && self.hear_each_other(node, other, since)
                 && self.health.refused_at[other].is_some_and(|at| began <= at)
         };
+        let nodes: Vec<usize> = (0..self.processes.len())
+            .filter(|other| {
+                *other == node || owners.contains(other) || needs_fallback || is_changing
+            })
+            .collect();
+        // With small limits, a node also fails to serve requests without reporting each one.
+        let is_short = |other: usize| {
+            !options.has_usual_limits() && self.health.refused_at[other] >= Some(since)
+        };
+        Some(
+            if let Some(cause) = self.lasting_network_cause(node, owners, &nodes, waiting) {
+                cause
+            } else if is_changing
+                && nodes
+                    .iter()
+                    .any(|other| !serves(other) && self.may_have_owned(*other, waiting))
+            {
+                Lasting("the ring changes while an owner is away")
+            } else if is_changing {
+                Passing("the ring changes, and success follows soon")
+            } else if nodes
+                .iter()
+                .any(|other| is_busy(*other) || is_short(*other))
+            {
+                Passing("a node of the request is at a limit, and success follows soon")
+            } else if self.has_unreliable_link(&nodes, since) || attempt.budget < BUDGET_MIN {
+                Passing("a message is lost or late, and success follows soon")
+            } else {
+                return None;
+            },
+        )
+    }
+
+    /// Returns whether a node has ever owned the key of a request. Only plain keys have such a history.
+    fn may_have_owned(&self, node: usize, waiting: &Waiting) -> bool {
+        let key = self.plain_key(&waiting.attempt.call);
+        key.is_none_or(|key| {
+            self.layout.owner_names[index_of(key)].contains(&self.layout.names[node])
+        })
+    }
+
+    /// Returns whether a message between two of `nodes` was lost or slow at any time from `since` on.
+    pub(super) fn has_unreliable_link(&self, nodes: &[usize], since: u64) -> bool {
+        let mut troubles = [Trouble::Loss, Trouble::Delay, Trouble::Congestion].into_iter();
+        self.options.has_high_latency()
+            || troubles.any(|trouble| self.network.has_had(trouble, nodes, since))
+    }
+
+    /// Returns why the network may be too slow for every attempt of a request, in which `nodes` take part.
+    pub(super) fn lasting_network_cause(
+        &self,
+        node: usize,
+        owners: &[usize],
+        nodes: &[usize],
+        waiting: &Waiting,
+    ) -> Option<FailureCause> {
+        let options = &self.options;
+        let attempt = &waiting.attempt;
+        let is_far =
+            nodes.iter().any(|other| !self.is_near(node, *other)) || self.network.has_slow_links();
         // On a busy link that keeps the order, late messages follow each other, and every message waits for
         // nearly the longest delay. What is left of it at this moment says little.
         let is_blocked = |owner: &&usize| {
@@ -101,31 +163,26 @@ impl World {
             _ => None,
         });
         let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
-        let mut nodes = 0..self.processes.len();
-        Some(if self.health.cancelled.contains(&attempt.serial) {
-            Lasting("the client has cancelled the request")
-        } else if attempt.budget < BUDGET_HOPELESS || is_far && attempt.budget < BUDGET_MIN {
-            Lasting("the timeout is too short for the links")
+        // Nodes avoid a congested link until they notice that it has recovered.
+        let since = waiting.deadline.saturating_sub(attempt.budget + NOTICED);
+        let is_short = attempt.budget < BUDGET_HOPELESS || is_far && attempt.budget < BUDGET_MIN;
+        // A short timeout does not explain a refusal that comes long before the deadline.
+        let reason = if is_short && waiting.deadline <= self.now + attempt.budget / 2 {
+            "the timeout is too short for the links"
         } else if is_majority_blocked {
-            Lasting(BLOCKED)
-        } else if is_narrow {
-            Lasting("the links are too narrow for the load")
-        } else if is_changing && !nodes.clone().all(|other| serves(&other)) {
-            Lasting("the ring changes while a node is away")
-        } else if is_changing {
-            Passing("the ring changes, and success follows soon")
-        } else if !options.has_usual_limits() || nodes.any(is_busy) {
-            Passing("a node of the request is at a limit, and success follows soon")
-        } else if !options.delivers_in_time() || attempt.budget < BUDGET_MIN {
-            Passing("a message is lost or late, and success follows soon")
+            BLOCKED
+        } else if self.network.has_had(Trouble::Congestion, nodes, since) {
+            CONGESTED
         } else {
             return None;
-        })
+        };
+        Some(FailureCause::Lasting(reason))
     }
 
     /// Excuses a refusal, unless success is overdue.
     pub(super) fn excuse_refusal(
         &mut self,
+        promise: &'static str,
         route: Route,
         hindrance: FailureCause,
         error: &ErrorBody,
@@ -133,10 +190,10 @@ impl World {
         let reason = match hindrance {
             FailureCause::Lasting(reason) => {
                 // The links are still blocked, so they explain the refusals so far too.
-                if reason == BLOCKED {
+                if [BLOCKED, CONGESTED].contains(&reason) {
                     self.health.refusals.remove(&route);
                 }
-                return excuse(PROMISE, reason);
+                return excuse(promise, reason);
             }
             FailureCause::Passing(reason) => reason,
         };
@@ -147,11 +204,11 @@ impl World {
         let refusals = self.health.refusals.entry(route).or_insert(first);
         refusals.count += 1;
         if refusals.count < REFUSALS_MAX || self.now < refusals.since + SETTLED {
-            return excuse(PROMISE, reason);
+            return excuse(promise, reason);
         }
         let detail =
             format!("{route:?} has only {refusals:?}, although enough nodes are healthy: {error}");
-        self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+        self.rule(Err(Broken::new(promise, self.now, detail)));
     }
 
     /// Checks that a node answers a request for a set, a counter or a document if it reaches a healthy
@@ -168,35 +225,43 @@ impl World {
             self.health.refusals.remove(&route);
             return;
         };
-        let Some(since) = waiting
-            .deadline
-            .checked_sub(waiting.attempt.budget + SETTLED)
-        else {
-            return;
-        };
+        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let owners = self.owners_of_token(bucket, token);
-        let healthy = self.healthy_around(node, &owners, since);
         let is_counter = bucket == COUNTER_BUCKET;
-        let stores = |owner: &&usize| {
-            !self.health.damaged.contains(&(**owner, token.get()))
-                && healthy.contains(owner)
-                && self.is_well(**owner, Degree::HasRoom, since)
-        };
         // The last reads of a run ask all replicas.
         let needed = if self.options.sites.is_on() || !self.faulty {
             owners.len()
         } else {
             owners.len() / 2 + 1
         };
-        let copies = owners.iter().filter(stores).count();
-        let fallbacks = if copies > 0 && self.is_sloppy_document_write(&waiting.attempt.request) {
-            self.fallbacks_among(&healthy, &owners, since)
-        } else {
-            0
+        let healthy_quorum = |since: u64, needed: usize| {
+            let healthy = self.healthy_around(node, &owners, since);
+            let stores = |owner: &&usize| {
+                !self.damages[**owner].affects_token(token.get(), since)
+                    && healthy.contains(owner)
+                    && self.is_well(**owner, Degree::HasRoom, since)
+            };
+            let copies = owners.iter().filter(stores).count();
+            let fallbacks = if copies > 0 && self.is_sloppy_document_write(&waiting.attempt.request)
+            {
+                self.fallbacks_among(&healthy, &owners, since)
+            } else {
+                0
+            };
+            (healthy.contains(&node) && needed <= copies + fallbacks).then_some(healthy)
         };
-        if !healthy.contains(&node) || copies + fallbacks < needed {
+        let Some(healthy) = began
+            .checked_sub(SETTLED)
+            .and_then(|since| healthy_quorum(since, needed))
+        else {
+            if healthy_quorum(began, owners.len() / 2 + 1).is_some() {
+                excuse(
+                    PROMISE,
+                    "an owner of a set, counter or document was recently away",
+                );
+            }
             return;
-        }
+        };
         // Such a delete is judged by the counter, not refused for want of nodes.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
         if is_counter && is_delete && error.message.contains("was compacted since") {
@@ -218,10 +283,10 @@ impl World {
             && owners.iter().any(|owner| !healthy.contains(owner));
         if has_silent_coordinator {
             let reason = "a write does not fit its key, and its first coordinator is silent";
-            return self.excuse_refusal(route, FailureCause::Passing(reason), error);
+            return self.excuse_refusal(PROMISE, route, FailureCause::Passing(reason), error);
         }
         if let Some(hindrance) = self.hindrance(node, &owners, waiting) {
-            return self.excuse_refusal(route, hindrance, error);
+            return self.excuse_refusal(PROMISE, route, hindrance, error);
         }
         let name = &self.processes[node].name;
         let request = &waiting.attempt.request;

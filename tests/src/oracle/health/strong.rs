@@ -4,7 +4,10 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{Limit, Request, Response};
 
-use super::{BUDGET_MIN, Degree, SETTLED};
+use super::{
+    BUDGET_MIN, Degree, RECOVERED, SETTLED,
+    hindrance::{FailureCause, Route},
+};
 use crate::{
     clients::workload::Call,
     options::STRONG_BUCKET,
@@ -14,8 +17,13 @@ use crate::{
         strong_availability::{PROMISE, has_majorities, refused},
     },
     process::Waiting,
-    world::{World, layout::TOKEN_SEED},
+    world::{World, layout::TOKEN_SEED, net::Trouble},
 };
+
+/// The messages in sequence of a write that is forwarded, and runs both phases of Paxos.
+const HOPS: u64 = 6;
+/// Retransmissions must hide the loss of this many messages per million from every single request.
+const LOSS_TOLERATED: u32 = 10_000;
 
 const OLDER_RING: &str = "a node cannot learn of the ring in which it has a majority";
 
@@ -39,29 +47,84 @@ impl World {
             return;
         };
         let began = waiting.deadline.saturating_sub(attempt.budget);
-        if attempt.budget < BUDGET_MIN || !self.is_strong_answer_owed(node, key, began) {
-            return;
-        }
+        let route = Route::of(
+            node,
+            Token::of(TOKEN_SEED, STRONG_BUCKET, key).get(),
+            waiting,
+        );
         let Response::Error(error) = response else {
-            self.strong.owed_in_changes += u64::from(!self.rings.is_stable());
+            self.health.refusals.remove(&route);
+            self.strong.owed_in_changes +=
+                u64::from(!self.rings.is_stable() && self.is_strong_answer_owed(node, key, began));
             return;
         };
-        let is_busy = self.has_met_a_limit(node, key, began);
         // `check_date` judges whether the key may have forgotten the write.
-        if is_refusal(error)
-            && error.limit != Some(Limit::RememberedOperations)
-            && !excuse_if(is_busy, PROMISE, "the asked node or an owner is at a limit")
-            && !excuse_if(
-                self.is_cut_off_in_an_older_ring(node, key, began),
-                PROMISE,
-                OLDER_RING,
-            )
-        {
-            let name = &self.processes[node].name;
-            let config = self.rings.newest();
-            let broken = refused(name, key, config, error, self.now);
-            self.rule(Err(broken));
+        if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
+            return;
         }
+        if !self.is_strong_answer_owed(node, key, began) {
+            excuse_if(self.has_voters(node, key, began), PROMISE, RECOVERED);
+        } else if let Some(cause) = self.strong_hindrance(node, key, waiting) {
+            self.excuse_refusal(PROMISE, route, cause, error);
+        } else {
+            let name = &self.processes[node].name;
+            self.rule(Err(refused(
+                name,
+                key,
+                self.rings.newest(),
+                error,
+                self.now,
+            )));
+        }
+    }
+
+    /// Returns what may have hindered a request that had a healthy majority. A ring change is no such cause.
+    fn strong_hindrance(
+        &self,
+        node: usize,
+        key: &Bytes,
+        waiting: &Waiting,
+    ) -> Option<FailureCause> {
+        use FailureCause::{Lasting, Passing};
+        let budget = waiting.attempt.budget;
+        let began = waiting.deadline.saturating_sub(budget);
+        let since = began.saturating_sub(SETTLED);
+        let owners = self.strong_owners_since(key, since);
+        let nodes = [&[node], &owners[..]].concat();
+        // A retransmission overcomes a delay, unless it waits behind the late message or is delayed too.
+        let net = &self.options.net;
+        let delay_max = self.options.strong.late_max
+            + if net.reorder || net.tail == 0 {
+                0
+            } else {
+                net.tail_max
+            };
+        let is_late = |trouble| self.network.has_had(trouble, &nodes, since);
+        let is_prompt = net.loss <= LOSS_TOLERATED
+            && !self.options.sites.is_on()
+            && !self.options.has_high_latency()
+            && !is_late(Trouble::Delay)
+            && !is_late(Trouble::Congestion);
+        Some(
+            if nodes
+                .iter()
+                .any(|other| self.health.refused_at[*other] >= Some(began))
+            {
+                Lasting("the asked node or an owner is at a limit")
+            } else if self.is_cut_off_in_an_older_ring(node, key, began) {
+                Lasting(OLDER_RING)
+            } else if let Some(cause) = self.lasting_network_cause(node, &owners, &nodes, waiting) {
+                cause
+            } else if budget < HOPS * delay_max && is_late(Trouble::Delay) {
+                Lasting("late votes can outlast the timeout")
+            } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
+                Passing("a message is lost or late, and success follows soon")
+            } else if budget < BUDGET_MIN {
+                Passing("the timeout is short, and success follows soon")
+            } else {
+                return None;
+            },
+        )
     }
 
     /// Returns whether `node` lacks a majority in the newest configuration that it or any node within its
@@ -76,17 +139,17 @@ impl World {
             .filter_map(|other| self.health.adoptions[other].range(..=since).next_back())
             .max_by_key(|(_, config)| config.epoch);
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
-        let healthy = self.voters_around(node, since);
+        let healthy = self.voters_around(node, token, since);
         known.is_some_and(|(_, config)| {
             !has_majorities(config, token, self.layout.strong_placement, &healthy)
         })
     }
 
-    /// Returns whether `node`, or an owner of the key, has met one of its limits since the request `began`.
-    fn has_met_a_limit(&self, node: usize, key: &Bytes, began: u64) -> bool {
+    /// Returns the nodes that have owned the key in any ring since the given time.
+    fn strong_owners_since(&self, key: &Bytes, since: u64) -> Vec<usize> {
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
         let owns = |other: usize| {
-            let configs = self.rings.since(began.saturating_sub(SETTLED));
+            let configs = self.rings.since(since);
             let mut rings = configs.flat_map(|config| config.old.iter().chain([&config.ring]));
             let id = self.processes[other].id;
             rings.any(|ring| {
@@ -95,15 +158,13 @@ impl World {
             })
         };
         (0..self.processes.len())
-            .filter(|other| self.health.refused_at[*other].is_some_and(|at| began <= at))
-            .any(|other| other == node || owns(other))
+            .filter(|other| owns(*other))
+            .collect()
     }
 
     /// Returns whether the key had a healthy majority of owners in each ring, under every configuration
     /// that a node may have followed since the request `began`.
     fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
-        let options = &self.options;
-        let is_prompt = options.delivers_in_time() && options.strong.late == 0;
         // A node outside the ring becomes known through the member list, which one peer a second receives.
         let is_member = self
             .rings
@@ -111,14 +172,14 @@ impl World {
             .directory(self.processes[node].id)
             .is_some();
         let unknown = u64::from(!is_member) * self.processes.len() as u64 * 1_000_000_000;
-        let Some(since) = began
-            .checked_sub(SETTLED.max(unknown))
-            .filter(|_| is_prompt)
-        else {
-            return false;
-        };
-        let healthy = self.voters_around(node, since);
+        let since = began.checked_sub(SETTLED.max(unknown));
+        since.is_some_and(|since| self.has_voters(node, key, since))
+    }
+
+    /// Returns whether `node` has reached a healthy majority in every ring since the given time.
+    fn has_voters(&self, node: usize, key: &Bytes, since: u64) -> bool {
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
+        let healthy = self.voters_around(node, token, since);
         let mut configs = self.rings.since(since);
         healthy.contains(&self.processes[node].id)
             && configs
@@ -126,15 +187,14 @@ impl World {
     }
 
     /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given time.
-    /// A node that has lost its data directory, or has damaged records, does not vote for some time.
-    fn voters_around(&self, node: usize, since: u64) -> Vec<NodeId> {
+    /// A node that has lost its data directory, or its record with this token, votes again after the repair.
+    fn voters_around(&self, node: usize, token: Token, since: u64) -> Vec<NodeId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {
             let well = self.health.nodes[other].since(Degree::HasRoom);
             let hears = |known: &usize| self.hear_each_other(*known, other, since);
             if well.is_some_and(|at| at <= since)
-                && !self.message_oracle.lost_at.contains_key(&other)
-                && !self.strong.harmed.contains(&other)
+                && !self.damages[other].affects_token(token.get(), since)
                 && !self.cannot_register(other, since)
                 && healthy.iter().all(hears)
             {

@@ -102,9 +102,9 @@ impl World {
         };
         let asked = (node, *id, *owner);
         let first = self.asked.fallbacks_answered.insert(asked);
-        // In runs with ring changes, a coordinator may restart a write, and then forgets which replicas
-        // reported overload.
-        let moves = self.options.ring_interval.is_some();
+        // A coordinator restarts its writes in a new epoch, and then forgets which replicas reported overload.
+        let began = self.now.saturating_sub(self.workload.client_timeout());
+        let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);
         let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
         let overloaded = self.asked.overloaded.get(&asked);
         if first
@@ -148,7 +148,12 @@ impl World {
                     && self.record(other, key).is_some_and(|record| {
                         record.version_set.version_vector().dominates(vector)
                     }))
-                    || self.excuses_copy(hints::PROMISE, other, key)
+                    || self.excuses_copy(
+                        hints::PROMISE,
+                        other,
+                        key,
+                        self.latest_write_in(key, vector),
+                    )
             };
             let meant = self.processes.iter().position(|p| p.id == owner);
             let mut covered = meant.is_some_and(covers);
@@ -162,10 +167,16 @@ impl World {
                 let mut successors = owners.iter().filter_map(|id| self.number(*id));
                 covered |= successors.all(|other| other == node || covers(other));
             }
-            if !covered && self.options.ring_interval.is_some() {
+            let ever_owners = &self.layout.owner_names[index_of(key)];
+            let has_moved = self.layout.owners[index_of(key)].len() < ever_owners.len()
+                || self.site_oracle.has_moved
+                || self.rings.fewest_since(0) < self.options.replicas;
+            if !covered && has_moved {
                 let reason = "the ring changes, and another node than the owner has the contents";
                 covered = excuse_if(
-                    (0..self.processes.len()).any(covers),
+                    (0..self.processes.len()).any(|other| {
+                        ever_owners.contains(&self.layout.names[other]) && covers(other)
+                    }),
                     hints::PROMISE,
                     reason,
                 );

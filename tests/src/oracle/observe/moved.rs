@@ -17,13 +17,7 @@ impl World {
         if before.phase != Phase::Moving || config.phase != Phase::Switched {
             return;
         }
-        let ruling = self.moved(config);
-        // Tolerate a missing write if any node has lost its data directory: the oracle then cannot tell which
-        // copies existed.
-        let has_lost = !self.message_oracle.lost_at.is_empty();
-        if ruling.is_err() && !excuse_if(has_lost, moved::PROMISE, "a directory was lost") {
-            self.rule(ruling);
-        }
+        self.rule(self.moved(config));
     }
 
     fn moved(&self, config: &ClusterConfig) -> CheckResult {
@@ -54,11 +48,14 @@ impl World {
                 if vector.as_ref().is_some_and(covers) || self.covers(node, index) {
                     continue;
                 }
-                let harmed = |node: &usize| self.excuses_copy(moved::PROMISE, *node, op.key);
-                if harmed(&node) || before.iter().any(harmed) {
-                    continue;
-                }
+                // A new owner pulls from all old ones, so a damaged source matters only if it had the only copy.
+                let lost =
+                    |node: usize, since| self.excuses_copy(moved::PROMISE, node, op.key, since);
                 if let Some(other) = before.iter().find(|other| self.covers(**other, index))
+                    && !lost(node, began)
+                    && !before
+                        .iter()
+                        .any(|source| op.w == 1 && lost(*source, op.started))
                     && !excuse_if(op.may_be_lost(), moved::PROMISE, SITE_LOST)
                 {
                     let name = &self.processes[node].name;

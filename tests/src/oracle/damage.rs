@@ -1,0 +1,199 @@
+//! Records which copies faults have destroyed, and when each was repaired.
+//!
+//! Damage can explain only results that involve the damaged copy, and only for writes and requests that began
+//! before its repair. A corrupt record counts as repaired once it has been rewritten and is not marked as
+//! suspect. A data directory counts as repaired once its node has been rebuilt. Repairs are detected once per
+//! simulated second.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_core::{
+    model::versions::VersionVector,
+    storage::{RecordKey, Table, format, quarantine::META_QUARANTINE_KEY},
+};
+use quorate_wire::Request;
+
+use super::{excuse_if, merkle, swaps};
+use crate::{clients::history::index_of, world::World};
+
+/// The time of a repair that has not happened yet.
+const PENDING: u64 = u64::MAX;
+
+#[derive(Clone, Debug)]
+struct DamagedRecord {
+    /// What the fault left on the disk.
+    remains: Option<Bytes>,
+    repaired_at: u64,
+}
+
+/// The damage that one node's disk has suffered. Times are in simulated nanoseconds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Damage {
+    records: BTreeMap<RecordKey, DamagedRecord>,
+    /// When the node was last rebuilt; `None` if it has never lost its data directory.
+    rebuilt_at: Option<u64>,
+    /// Whether a record was damaged since the Merkle trees last matched the store.
+    has_stale_tree: bool,
+}
+
+impl Damage {
+    /// Returns whether the node was without a complete data directory at any time from `since` on.
+    pub(crate) fn affects_directory(&self, since: u64) -> bool {
+        self.rebuilt_at >= Some(since)
+    }
+
+    /// Returns whether a record that `matches` was damaged at any time from `since` on.
+    pub(crate) fn affects_record(&self, since: u64, matches: impl Fn(&RecordKey) -> bool) -> bool {
+        let mut records = self.records.iter();
+        records.any(|(key, record)| since <= record.repaired_at && matches(key))
+    }
+
+    /// Returns whether the directory, or a record with this token, was damaged at any time from `since` on.
+    pub(crate) fn affects_token(&self, token: u64, since: u64) -> bool {
+        self.affects_directory(since) || self.affects_record(since, |key| key.token == token)
+    }
+}
+
+impl World {
+    /// Tells the oracles that a fault has just changed or removed a node's copy of a record.
+    pub fn record_damage(&mut self, node: usize, key: RecordKey) {
+        if let Some((number, _)) = (0..)
+            .zip(&self.layout.record_keys)
+            .find(|(_, known)| **known == key)
+        {
+            self.causality.forget(node, number);
+            self.session.damaged(number, self.now);
+        }
+        let record = DamagedRecord {
+            remains: self.processes[node]
+                .disk
+                .synced(Table::Objects, &key.store_key()),
+            repaired_at: PENDING,
+        };
+        self.damages[node].records.insert(key, record);
+        self.damages[node].has_stale_tree = true;
+    }
+
+    /// Tells the oracles that a node's data directory is incomplete until the node has been rebuilt.
+    pub(crate) fn record_directory_damage(&mut self, node: usize) {
+        self.damages[node].rebuilt_at = Some(PENDING);
+        for (key, names) in (0..).zip(&self.layout.owner_names) {
+            if names.contains(&self.processes[node].name) {
+                self.session.damaged(key, self.now);
+            }
+        }
+    }
+
+    /// Ends the damage that nodes have repaired.
+    pub(super) fn record_repairs(&mut self) {
+        let now = self.now;
+        for (process, damage) in self.processes.iter().zip(&mut self.damages) {
+            let Some(machine) = &process.machine else {
+                continue;
+            };
+            let disk = &process.disk;
+            // A joining node is rebuilt only after its ring change, and a lying disk goes unnoticed.
+            if damage.rebuilt_at == Some(PENDING)
+                && self.rings.is_stable()
+                && !self.options.extras.lying_disk
+                && machine.view().config().epoch == self.rings.newest().epoch
+                && machine.view().is_authoritative()
+                && disk.synced(Table::Meta, META_QUARANTINE_KEY).is_none()
+            {
+                damage.rebuilt_at = Some(now);
+            }
+            for (key, record) in damage
+                .records
+                .iter_mut()
+                .filter(|(_, it)| it.repaired_at == PENDING)
+            {
+                let stored = disk.synced(Table::Objects, &key.store_key());
+                let is_sound =
+                    |bytes: &Bytes| format::decode(key, bytes).is_ok_and(|it| !it.suspect);
+                if stored != record.remains
+                    && stored.as_ref().is_none_or(is_sound)
+                    && disk.gaps().is_empty()
+                {
+                    record.repaired_at = now;
+                }
+            }
+            if damage.has_stale_tree
+                && !damage.affects_record(now, |_| true)
+                && machine.view().is_tree_ready()
+                && merkle::check_against_store(process, now).is_ok()
+                && merkle::stored_truth(process, now).is_ok()
+            {
+                damage.has_stale_tree = false;
+            }
+        }
+    }
+
+    /// Returns whether a node's copy of a plain key was damaged at any time from `since` on.
+    pub(crate) fn is_damaged(&self, node: usize, key: u32, since: u64) -> bool {
+        let damage = &self.damages[node];
+        let record = damage.records.get(&self.layout.record_keys[index_of(key)]);
+        damage.affects_directory(since) || record.is_some_and(|record| since <= record.repaired_at)
+    }
+
+    /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
+    pub(crate) fn excuses_copy(
+        &self,
+        promise: &'static str,
+        node: usize,
+        key: u32,
+        since: u64,
+    ) -> bool {
+        excuse_if(
+            self.is_damaged(node, key, since),
+            promise,
+            "a copy was damaged",
+        )
+    }
+
+    /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.
+    pub(super) fn latest_write_in(&self, key: u32, vector: &VersionVector) -> u64 {
+        let dots = self.history.dots[index_of(key)].iter();
+        let covered = dots.filter(|(dot, _)| vector.covers(**dot));
+        covered
+            .map(|(_, op)| self.history.op(*op).started)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns whether damage explains why a node's Merkle trees differ from its records.
+    pub(super) fn excuses_tree(&self, node: usize) -> bool {
+        let damage = &self.damages[node];
+        let applies = damage.has_stale_tree || damage.affects_directory(self.now);
+        excuse_if(applies, merkle::PROMISE, "the disk was damaged")
+    }
+
+    /// Returns whether damage explains a missing or stray entry that belongs to a record that `matches`.
+    /// Repairing the record does not repair such entries.
+    pub(super) fn excuses_entry(
+        &self,
+        promise: &'static str,
+        node: usize,
+        matches: impl Fn(&RecordKey) -> bool,
+    ) -> bool {
+        let damage = &self.damages[node];
+        let applies = damage.affects_record(0, matches) || damage.affects_directory(self.now);
+        excuse_if(applies, promise, "the disk was damaged")
+    }
+
+    /// Returns whether a lost directory explains a wrong response of `node` about the bulk-loaded bucket.
+    /// The request was sent in `epoch`.
+    pub(super) fn excuses_swap(&self, node: usize, request: &Request, epoch: u64) -> bool {
+        let since = self.rings.adopted_at(epoch);
+        let is_lost = |node: &usize| self.damages[*node].affects_directory(since);
+        // A restored node follows its old configuration until it is told, and may be a whole quorum.
+        let needs_one = matches!(request, Request::Put(_))
+            || self
+                .swaps
+                .oracle
+                .bucket()
+                .is_some_and(|bucket| bucket.r == 1);
+        let applies = is_lost(&node) || needs_one && self.touched.iter().any(is_lost);
+        excuse_if(applies, swaps::PROMISE, "a node has lost its data")
+    }
+}
