@@ -27,4 +27,6 @@ pub mod close {
     pub const ACCESS_ENDED: u32 = 6;
     /// The connecting node was removed from the ring. A request to join gets it the configuration.
     pub const REMOVED: u32 = 7;
+    /// Another process already runs as the connecting node. The reason says where.
+    pub const DUPLICATE: u32 = 8;
 }

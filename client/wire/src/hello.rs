@@ -4,6 +4,7 @@
 //! identity of a peer comes from its certificate only; the names here are for logs.
 
 use bytes::Bytes;
+use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 
 /// The oldest version of the wire protocol that this release supports.
@@ -28,6 +29,21 @@ pub struct Hello {
     /// True if a node opens this connection only to ask to join the cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joins: bool,
+    /// Sent only by nodes, and not by those of release 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<PeerHello>,
+}
+
+/// What a node tells a peer, so that cloned and replaced machines are detected before they exchange messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHello {
+    /// A random number that the dialling process has chosen at its start.
+    pub process: u64,
+    /// The address that the dialling node advertises.
+    pub address: String,
+    /// The data directory that the dialling node's configuration names for the *accepting* node. `None`
+    /// unless both are voting members in that configuration.
+    pub expected_directory: Option<NodeUuid>,
 }
 
 /// The accepting side's answer to a hello. That side may instead send an error and close the connection.
@@ -44,6 +60,9 @@ pub struct HelloReply {
     pub site: String,
     /// The ring epoch that the accepting node knows.
     pub ring_epoch: u64,
+    /// The accepting node's [`PeerHello::process`], if the hello had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<u64>,
 }
 
 /// Why two sides cannot communicate.
@@ -76,6 +95,7 @@ impl Hello {
             name: name.into(),
             ring_epoch,
             joins: false,
+            peer: None,
         }
     }
 
@@ -105,6 +125,7 @@ impl HelloReply {
             node: node.into(),
             site: String::new(),
             ring_epoch,
+            process: None,
         }
     }
 

@@ -70,7 +70,7 @@ pub use convergence::ConvergenceWait;
 pub use error::{ErrorBody, ErrorCode};
 pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
-pub use hello::{Hello, HelloError, HelloReply};
+pub use hello::{Hello, HelloError, HelloReply, PeerHello};
 pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;

@@ -43,6 +43,7 @@ mod floors;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
+pub mod lineage;
 pub(crate) mod majorities;
 pub(crate) mod members;
 pub(crate) mod options;

@@ -251,6 +251,14 @@ impl Node {
         self.parts.pump(&mut self.shared);
     }
 
+    /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
+    pub fn handle_new_process(&mut self, now: Moment, peer: NodeId, address: &str) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.now = now;
+        cluster.reclaim_address(out, peer, address);
+        self.parts.pump(&mut self.shared);
+    }
+
     /// Records a node's request to join, and returns what that node needs to start.
     ///
     /// # Errors

@@ -35,6 +35,8 @@ redis: false
 redisScripts: true
 # Take tokens without TLS, for a service mesh or an Ingress that ends TLS.
 plaintext: false
+# Set this for one start, after restoring the volumes of all pods from snapshots.
+fromSnapshot: false
 networkPolicy:
   enabled: true
   # Who may reach the nodes, as in the `from` of a NetworkPolicy. By default, the pods of this namespace.

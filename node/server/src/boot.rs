@@ -3,5 +3,6 @@
 mod bootstrap;
 mod open;
 mod record;
+mod rejoin;
 mod reload;
 pub(crate) mod run;

@@ -171,6 +171,10 @@ pub struct NodeConfig {
     /// line: if the file set it, a node that lost its data directory would found a second cluster.
     #[serde(skip)]
     pub bootstrap: bool,
+    /// Whether the data directories of all members were just restored from snapshots. Can be set only on the
+    /// command line, because it suspends the detection of outdated directories.
+    #[serde(skip)]
+    pub from_snapshot: bool,
 }
 
 /// The default is twice the store's own reserve, so that deletes and repairs still have room.

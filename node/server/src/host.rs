@@ -15,6 +15,7 @@ mod grants;
 mod load;
 mod membership;
 mod op_ids;
+pub(crate) mod process;
 mod quotas;
 mod relay;
 mod requests;
@@ -112,7 +113,8 @@ pub(super) struct Host {
     dialler: Dialler,
     relayed: relay::Receiver,
     op_ids: op_ids::OpIds,
-    /// Cancelled when the node has to stop because its store failed.
+    pub(super) process: process::Process,
+    /// Cancelled when the node has to stop because its store failed, or it was evicted.
     pub(super) failed: CancellationToken,
 }
 
@@ -189,6 +191,7 @@ impl Drop for PendingResponse {
 /// The arguments of `Host::new`.
 pub(super) struct HostParts {
     pub(super) node: Node,
+    pub(super) process: process::Process,
     pub(super) tokens: TokenVerifier,
     pub(super) store: Store,
     pub(super) readers: Readers,
@@ -290,6 +293,7 @@ impl Host {
             cluster: parts.cluster,
             name: parts.name,
             site: parts.site,
+            process: parts.process,
             disk: parts.disk,
             dialler: parts.dialler,
             relayed: relay::Receiver::new(),

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
+import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -211,6 +212,54 @@ def check_pods(cluster):
     check_all_serve(cluster, "first")
 
 
+def check_machines(cluster):
+    volumes = cluster.dir / "volumes"
+    print("a new cluster grows from one founder", flush=True)
+    for name in list(cluster.pods):
+        cluster.delete(name, gracefully=True)
+    shutil.rmtree(volumes)
+    cluster.apply(render(ZONES, *SMALL, "founders=1"))
+    founder = "--node orders-a-0.orders-nodes.db.svc.cluster.local:7400 --pin"
+
+    def stage():
+        for name in ["orders-b-0", "orders-c-0"]:
+            wait_until("the join is staged", lambda: quorate(f"{founder} ring stage join {name}"))
+
+    cluster.reconcile(meanwhile=stage)
+    quorate(f"{founder} --timeout 3m ring commit {quorate(f'{founder} ring plan')['digest']}")
+    quorate(f"{founder} ring wait")
+    put("grown", w=3)
+
+    print("the only founder loses its volume", flush=True)
+    cluster.delete("orders-a-0", gracefully=False)
+    shutil.rmtree(volumes / "orders-a-0")
+    cluster.reconcile()
+    check_all_serve(cluster, "grown")
+
+    def directories():
+        return [node["id"] for node in quorate("status")["nodes"]]
+
+    print("a pod is cloned", flush=True)
+    before = directories()
+    assert cluster.clone("orders-b-0") == 2
+    check_all_serve(cluster, "grown")
+    assert directories() == before
+
+    print("all volumes are restored from snapshots", flush=True)
+    for name in cluster.pods:
+        put(name, w=3)
+        time.sleep(5)
+        cluster.snapshot(name, f"{name}.snapshot")
+    for name in list(cluster.pods):
+        cluster.delete(name, gracefully=False)
+        shutil.rmtree(volumes / name)
+        (volumes / f"{name}.snapshot").rename(volumes / name)
+    cluster.apply(render(ZONES, *SMALL, "founders=1", "fromSnapshot=true"))
+    cluster.reconcile()
+    check_all_serve(cluster, "grown")
+    assert directories() == before
+
+
 def main():
     os.umask(0o022)
     check_manifests()
@@ -220,6 +269,7 @@ def main():
         cluster = Cluster(Path(directory), "db")
         try:
             check_pods(cluster)
+            check_machines(cluster)
         except BaseException:
             for log in sorted(cluster.dir.glob("*.log")):
                 print(f"== {log.name}", *log.read_text().splitlines()[-25:], sep="\n")

@@ -4,6 +4,7 @@ This process is the rest of the cluster: it has the bridge, and a shared /etc/ho
 """
 
 import base64
+import copy
 import itertools
 import os
 import shlex
@@ -41,7 +42,7 @@ def matches(selector, labels):
 
 class Pod:
     def __init__(self, name, stateful_set, address):
-        self.name, self.address = name, address
+        self.name, self.address, self.volumes = name, address, name
         self.subdomain = stateful_set["spec"]["serviceName"]
         self.labels = stateful_set["spec"]["template"]["metadata"]["labels"]
         self.spec = stateful_set["spec"]["template"]["spec"]
@@ -119,7 +120,7 @@ class Cluster:
 
     def volume(self, pod, name):
         """Returns the directory of a volume, with the owners and modes that `fsGroup` gives it."""
-        path = self.dir / "volumes" / pod.name / name
+        path = self.dir / "volumes" / pod.volumes / name
         path.mkdir(parents=True, exist_ok=True)
         source = next((volume for volume in pod.spec["volumes"] if volume["name"] == name), {})
         if "configMap" in source:
@@ -165,6 +166,27 @@ class Cluster:
             pod.process = subprocess.Popen(
                 [*command, "bash", "-ec", "\n".join(script)], env={"PATH": os.environ["PATH"]}, stderr=log
             )
+
+    def clone(self, name):
+        """Starts a second pod with this name and a copy of the volume, and returns its exit code."""
+        original = self.pods[name]
+        clone = copy.copy(original)
+        clone.address, clone.volumes = f"10.78.0.{next(self.numbers)}", "clone"
+        self.snapshot(name, "clone")
+        # As after a forced deletion, the name leads to the new pod while the old one still runs.
+        self.pods[name] = clone
+        self.publish(ready=[])
+        self.start(clone)
+        try:
+            return clone.process.wait(TIMEOUT_SECONDS)
+        finally:
+            clone.process.kill()
+            self.pods[name] = original
+            self.publish(ready=self.pods.values())
+
+    def snapshot(self, name, to):
+        pid, volumes = self.pods[name].process.pid, self.dir / "volumes"
+        sh(f"kill -STOP {pid}; cp -a {volumes / name} {volumes / to}; kill -CONT {pid}")
 
     def delete(self, name, *, gracefully):
         """Ends a pod, and takes its address and its name away. Its volume stays."""

@@ -21,6 +21,8 @@ pub const OVERLAP: &str = "overlap";
 pub struct SiteOptions {
     /// The site of each node, spare ones included, as an index of [`SITES`]. Empty by default.
     pub of_node: Vec<usize>,
+    /// The number of zones, to which the nodes are assigned in turn. Zero puts all into the default zone.
+    pub zones: usize,
     /// The counts of [`PLACEMENT`] at the start, such as `eu=3,us=3`.
     pub counts: String,
     /// The counts of [`STRONG_PLACEMENT`] at the start.

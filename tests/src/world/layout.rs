@@ -174,11 +174,15 @@ impl Layout {
     /// If the name is not that of a node.
     #[must_use]
     pub fn member_in(name: &str, sites: &SiteOptions) -> Member {
-        if !sites.is_on() {
-            return Self::member(name);
-        }
         let number: usize = name[1..].parse().expect("nodes are named n1, n2 and so on");
-        Self::member(name)
+        let mut member = Self::member(name);
+        if let Some(zone) = (number - 1).checked_rem(sites.zones) {
+            member.zone = format!("z{zone}");
+        }
+        if !sites.is_on() {
+            return member;
+        }
+        member
             .in_site(SITES[sites.site(number - 1)])
             .expect("the names of sites are good")
     }

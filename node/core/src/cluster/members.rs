@@ -173,6 +173,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Replaces an address that another process of the member has announced, such as a clone that is gone.
+    /// The member cannot do that itself: no message reaches it, so it never learns of the wrong address.
+    pub(crate) fn reclaim_address(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
+        let version = self.addresses.version(node);
+        if version != 0
+            && self.addresses.address(node) != Some(address)
+            && self.update_member_address(out, node, address, version.saturating_add(1))
+        {
+            self.broadcast_members(out);
+        }
+    }
+
     /// If the cluster knows a wrong address for this node, announces the right address with a
     /// higher version.
     pub(crate) fn correct_own_address(&mut self, out: &mut Outbox) {

@@ -17,6 +17,14 @@ use crate::{
 /// The maximum number of nodes of one site that are considered as fallbacks for a key.
 const FALLBACKS_MAX: usize = 16;
 
+/// A failure domain. Zones of different sites are different, even if they have the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Zone<'a> {
+    pub(crate) site: &'a str,
+    /// `None` for a node that is in neither ring.
+    name: Option<&'a str>,
+}
+
 /// The sites in which a request must meet its quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SiteScope {
@@ -256,7 +264,8 @@ impl Cluster {
         self.fallbacks_in(record_key, |site| site == self.site_of(owner))
     }
 
-    /// Returns the key's fallbacks that this node reaches, in the sites of these owners.
+    /// Returns the key's fallbacks that this node reaches, in the sites of these owners. Reads and writes
+    /// use them in this order, in which each comes from the zone that has the fewest copies so far.
     pub(crate) fn reachable_fallbacks(
         &self,
         record_key: &RecordKey,
@@ -266,7 +275,26 @@ impl Cluster {
             owners.iter().any(|owner| self.site_of(*owner) == site)
         });
         all.retain(|node| self.reaches(*node));
-        all
+        let mut copies = self.owners(record_key);
+        copies.retain(|owner| self.reaches(*owner));
+        let mut zones: Vec<_> = copies.iter().map(|owner| self.zone_of(*owner)).collect();
+        let mut ranked = Vec::with_capacity(all.len());
+        for node in all {
+            let zone = self.zone_of(node);
+            let earlier = zones.iter().filter(|other| **other == zone).count();
+            ranked.push(((zone.site, earlier), node));
+            zones.push(zone);
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Returns the zone of a member of either ring.
+    pub(crate) fn zone_of(&self, node: NodeId) -> Zone<'_> {
+        Zone {
+            site: self.site_of(node),
+            name: self.config.member(node).map(|member| member.zone.as_str()),
+        }
     }
 
     /// True if this node owns the key, in the old or the new ring during a ring change.

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::State;
-use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
+use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement, Voter};
 use quorate_wire::{
     BucketInfo, GcBlocker, JobKind, NodeJob, NodeStatus, RingReply, UnderReplicated,
 };
@@ -105,6 +105,15 @@ impl<'a> View<'a> {
     pub fn rebuild_left(self) -> usize {
         let progress = self.parts.rebalance.transfers.progress(Reason::Rebuild);
         progress.total - progress.done
+    }
+
+    /// This node, with the id of its data directory.
+    #[must_use]
+    pub const fn own_directory(self) -> Voter {
+        Voter {
+            node: self.shared.cluster.me,
+            uuid: self.parts.directory.uuid(),
+        }
     }
 
     /// True if the members have accepted this node's data directory as up to date, and the cluster

@@ -145,6 +145,8 @@ pub(crate) struct WriteOp {
     fallbacks: LiteMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
+    /// Until when a write that has met its quorum waits for a copy in another zone.
+    zone_deadline: Option<Instant>,
     /// The id of the requests to the replicas. It changes when the ring changes or a fallback is reused, so
     /// that acknowledgements which are still on their way do not count.
     rpc: RpcId,
@@ -195,6 +197,7 @@ impl WriteOp {
             durable: BTreeSet::new(),
             fallbacks,
             hinted: BTreeSet::new(),
+            zone_deadline: None,
             rpc: handle.first_rpc_id(),
             request: None,
         })
@@ -428,12 +431,16 @@ impl WriteOp {
 
     /// Answers the client if the quorum is met.
     fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if !self.meets_quorum(&self.quorum) {
+            self.zone_deadline = None;
+            return self.wait();
+        }
+        if self.awaits_another_zone(cx) {
+            return self.wait();
+        }
         let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
             return self.wait();
         };
-        if !self.meets_quorum(&self.quorum) {
-            return self.wait();
-        }
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
         // A new increment has just ended the old windows of its counter. A known retry has not.
         let retried_ms = cx.cluster_time_ms().filter(|_| dot.is_none());
@@ -635,6 +642,9 @@ impl WriteOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
+        if self.zone_deadline.is_some_and(|at| at <= now) {
+            return self.reply_if_quorum_met(cx);
+        }
         if self.deadline <= now {
             let error = if self.try_cancel(cx) {
                 self.unapplied_timeout_error()
@@ -654,6 +664,9 @@ impl WriteOp {
         }
         self.resend_due(cx);
         self.replace_silent_nodes(cx);
+        if self.zone_deadline.is_some() {
+            return self.reply_if_quorum_met(cx);
+        }
         self.wait()
     }
 
@@ -711,9 +724,12 @@ impl Operation for WriteOp {
         };
         let next = match self.phase {
             WritePhase::Minting(until) | WritePhase::AwaitingLease(until) => Some(until),
-            WritePhase::Reading(_) | WritePhase::Replicating { .. } => {
-                self.waiting.values().map(next).min()
-            }
+            WritePhase::Reading(_) | WritePhase::Replicating { .. } => self
+                .waiting
+                .values()
+                .map(next)
+                .chain(self.zone_deadline)
+                .min(),
         };
         Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
     }

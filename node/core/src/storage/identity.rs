@@ -194,6 +194,23 @@ impl Identity {
         }
     }
 
+    /// Prepares a data directory that was restored from a snapshot, together with those of all other members.
+    /// Returns writes that must be durable before a node is created. `now_ms` is the Unix time.
+    ///
+    /// The node forgets the other members' incarnations, so that it accepts those with older snapshots.
+    #[must_use]
+    pub fn resume_from_snapshot(&mut self, now_ms: u64) -> [Write; 2] {
+        // Newer snapshots and the contexts of clients contain epochs that were leased after this snapshot.
+        // A node uses less than one epoch per microsecond, so this skips them, even in a repeated restore.
+        self.lease_start = self.lease_start.max(now_ms * 1_000);
+        self.lease_end = self.lease_start + EPOCH_LEASE;
+        let forget = Write::Delete {
+            table: Table::Meta,
+            key: Bytes::from_static(table::META_INCARNATIONS_KEY),
+        };
+        [self.to_write(), forget]
+    }
+
     /// The write that makes this identity durable.
     #[must_use]
     pub fn to_write(&self) -> Write {

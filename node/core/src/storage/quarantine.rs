@@ -12,7 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
 use quorate_wire::QuarantineReason;
 
-use super::{Table, Write};
+use super::{Table, Write, pieces};
 use crate::model::key::RecordKey;
 
 /// Prefix of the keys of quarantined records in [`Table::Meta`].
@@ -86,6 +86,47 @@ pub const fn end() -> Write {
         table: Table::Meta,
         key: Bytes::from_static(META_QUARANTINE_KEY),
     }
+}
+
+/// Returns the writes that move a record or hint from `table` into quarantine at Unix time `since_ms`. Empty
+/// if `store_key` is not the key of a record.
+#[must_use]
+pub fn move_record(
+    why: QuarantineReason,
+    since_ms: u64,
+    table: Table,
+    store_key: &Bytes,
+    record: &Bytes,
+) -> Vec<Write> {
+    let parsed = if table == Table::Hints {
+        RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key))
+    } else {
+        RecordKey::parse(store_key).map(|key| (None, key))
+    };
+    let Some((hint_for, key)) = parsed else {
+        return Vec::new();
+    };
+    let quarantined = Quarantined {
+        key,
+        hint_for,
+        since_ms,
+    };
+    let mut writes = vec![
+        Write::Put {
+            table: Table::Meta,
+            key: quarantined.store_key(),
+            value: wrap(why, record),
+        },
+        Write::Delete {
+            table,
+            key: store_key.clone(),
+        },
+    ];
+    if table == Table::Objects {
+        let table = Table::Pieces;
+        writes.extend(pieces::keys(store_key, record).map(|key| Write::Delete { table, key }));
+    }
+    writes
 }
 
 /// Encodes the reason and the record's bytes as the value to store in quarantine. Also used by [`begin`].

@@ -75,7 +75,13 @@ spec:
       containers:
         - name: quorate
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-          args: [serve, --config, /etc/quorate/config/$(POD_NAME).toml]
+          args:
+            - serve
+            - --config
+            - /etc/quorate/config/$(POD_NAME).toml
+            {{- if .Values.fromSnapshot }}
+            - --from-snapshot
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

@@ -159,7 +159,7 @@ fn recover_from_peers(
     }
 }
 
-fn adopt_welcome(
+pub(super) fn adopt_welcome(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     welcome: Welcome,

@@ -23,6 +23,7 @@ use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persi
 use super::{
     bootstrap::{self, read_meta},
     record::MembershipFile,
+    rejoin,
 };
 use crate::{
     access::{ConnectionLimits, token::TokenVerifier},
@@ -32,6 +33,7 @@ use crate::{
         files::{KeyFile, endpoint_keys, load_credentials, read_key_file},
     },
     dev::cut::Cut,
+    host::process::Process,
     memory::budget::{MemoryBudget, available_memory},
     os::{clock::Clock, process, random::random},
     quic::join::Joiner,
@@ -52,6 +54,7 @@ pub(super) struct Booted {
     pub(super) joiner: Joiner,
     pub(super) me: NodeId,
     pub(super) site: String,
+    pub(super) process: Process,
     pub(super) keys: EndpointKeys,
     pub(super) connection_limits: ConnectionLimits,
     pub(super) tokens: TokenVerifier,
@@ -91,11 +94,12 @@ pub(super) fn boot(
     )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
+    rejoin::rejoin_if_due(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let mut record = MembershipFile::read(config, cluster);
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
     let known = bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record)?;
     let writes = known.pending_writes().into_iter().chain(site).collect();
-    let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes)?;
+    let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !record.exists() {
         record.save(&joiner.seed_addresses);
     }
@@ -114,6 +118,7 @@ pub(super) fn boot(
         epoch = %ring.epoch(),
         "opened the data directory"
     );
+    let is_founder = known.founding.member(me.id).is_some();
     let options = Options {
         me: me.id,
         ring: Arc::new(known.founding),
@@ -130,8 +135,13 @@ pub(super) fn boot(
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
     node.handle_known(&known_members(config, &engine, &me)?);
-    let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
+    let keys_file = config.data_dir.join("net.keys");
+    let keys = endpoint_keys(&keys_file)?;
+    // The first process on a data directory writes this file, and no later one changes it.
+    let created = keys_file.metadata().and_then(|file| file.modified()).ok();
+    let founded = created.filter(|_| is_founder);
     Ok(Booted {
+        process: Process::new(u64::from_le_bytes(random()?), me.address, founded),
         connection_limits,
         node,
         engine,
@@ -185,6 +195,7 @@ fn establish_identity(
     node: NodeId,
     opened: &Opened,
     more: Vec<Write>,
+    clock: Clock,
 ) -> Result<Identity, ServeError> {
     let lost = opened.amnesia.is_some() || opened.refused.is_some();
     // An unreadable identity record counts as data loss, not as a first start: the node gets a new identity.
@@ -193,7 +204,7 @@ fn establish_identity(
     if let Err(error) = &stored {
         tracing::error!(%error, "cannot read the data directory's identity; assigning a new one");
     }
-    let (identity, mut writes) = identity::start(
+    let (mut identity, mut writes) = identity::start(
         stored.ok().flatten().as_deref(),
         cluster,
         node,
@@ -204,6 +215,10 @@ fn establish_identity(
         dir: config.data_dir.clone(),
         source,
     })?;
+    if config.from_snapshot {
+        tracing::warn!("accepting outdated data directories; omit --from-snapshot next time");
+        writes.extend(identity.resume_from_snapshot(clock.now().wall_ms));
+    }
     writes.extend(more);
     engine
         .commit(&writes, Persist::Now)

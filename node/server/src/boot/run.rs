@@ -31,6 +31,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     open::{self, Booted},
     record::MembershipFile,
+    rejoin,
     reload::{self, Reload},
 };
 use crate::{
@@ -55,6 +56,7 @@ use crate::{
     os::{clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
+        incumbents::Incumbents,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
@@ -278,6 +280,8 @@ async fn run_node(
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
+    let eviction = host.process.eviction();
+    let evicted = eviction.map(|why| rejoin::record_eviction(&config.data_dir, why));
     http_tasks.stop(&stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
@@ -324,7 +328,7 @@ async fn run_node(
         tracing::error!("{error}");
         return Err(error);
     }
-    Ok(if is_closed { reason } else { ExitReason::Cut })
+    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Cut }), Err)
 }
 
 fn build_quic_endpoint(
@@ -404,6 +408,7 @@ fn build_server(
     let (readers, reads) = Readers::new(&buffers.reads, read);
     let host = Arc::new(Host::new(HostParts {
         node: booted.node,
+        process: booted.process,
         tokens: booted.tokens,
         store: commands,
         readers,
@@ -468,6 +473,7 @@ impl Server {
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
+            incumbents: Arc::new(Incumbents::new(self.endpoint.clone())),
             tasks: tasks.clone(),
             stop: ended.clone(),
         };
@@ -533,12 +539,14 @@ async fn run_links(
         let ended = ended.clone();
         let host = host.clone();
         tasks.spawn(async move {
+            let introduce = |name: &str| host.peer_hello(name);
             // Biased: stopping comes first.
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
                 () = link.until_replaced() => {}
-                () = link.run(endpoint, &redials, |peer| host.check_user(peer)) => {}
+                () = host.stop_if_duplicate(&link) => {}
+                () = link.run(endpoint, &redials, introduce, |peer| host.check_user(peer)) => {}
                 () = joiner.learn_of_removal(&host, &link) => {}
             }
         });

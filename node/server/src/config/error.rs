@@ -135,6 +135,28 @@ pub enum ServeError {
         /// For each member that was asked: its refusal, or why it could not be reached.
         problems: Vec<String>,
     },
+    /// A member still reaches another process that runs as this node.
+    #[error(
+        "{0}, so this process is a clone and has stopped. To move the node, stop the other process \
+         first. To add a node, give it its own name, certificate and an empty data directory"
+    )]
+    Duplicate(String),
+    /// The node has founded a second cluster, and rejoins the original one at its next start.
+    #[error("this node has founded a second cluster: start it again to rejoin the original one")]
+    MustRejoin,
+    /// A node outside the ring says that this node has founded a second cluster.
+    #[error(
+        "the node at {address:?} says that this node belongs to an earlier cluster, so it has stopped \
+         serving; its data is unchanged. To quarantine that data and rejoin the earlier cluster, \
+         rename {} to `rejoin`. To keep this cluster, stop the other node and delete that file",
+        file.display()
+    )]
+    SecondCluster {
+        /// The address of the node that says so.
+        address: String,
+        /// The file that keeps this node from starting.
+        file: PathBuf,
+    },
     /// No member admitted this node.
     #[error("cannot join the cluster: {}", problems.join("; "))]
     NotJoined {
@@ -202,12 +224,15 @@ impl ServeError {
             | Self::Tls(_)
             | Self::WrongCertificate { .. }
             | Self::KeyIsOpen { .. }
+            | Self::Duplicate(_)
+            | Self::SecondCluster { .. }
             | Self::OtherSite { .. }
             | Self::OtherRing { .. } => 2,
             Self::Io { .. }
             | Self::Open(_)
             | Self::Identity { .. }
             | Self::NoData { .. }
+            | Self::MustRejoin
             | Self::NotJoined { .. }
             | Self::Store { .. }
             | Self::Bind { .. }

@@ -171,13 +171,14 @@ impl Frames {
         send: &mut SendStream,
         hello: &Hello,
         cluster: u128,
-    ) -> Result<(), HandshakeError> {
+    ) -> Result<HelloReply, HandshakeError> {
         write_frame(send, kind::HELLO, hello).await?;
         let frame = self.receive_one().await?;
         match frame.kind {
             kind::HELLO_REPLY => {
-                decode_body::<HelloReply>(&frame.body)?.check(cluster)?;
-                Ok(())
+                let reply: HelloReply = decode_body(&frame.body)?;
+                reply.check(cluster)?;
+                Ok(reply)
             }
             kind::ERROR => {
                 let error: ErrorBody = decode_body(&frame.body)?;
@@ -196,6 +197,7 @@ impl Frames {
         name: &str,
         site: &str,
         ring_epoch: u64,
+        process: u64,
     ) -> Result<Hello, HandshakeError> {
         let frame = self.receive_one().await?;
         if frame.kind != kind::HELLO {
@@ -205,6 +207,7 @@ impl Frames {
         match hello.agree(cluster) {
             Ok(proto) => {
                 let mut reply = HelloReply::new(proto, cluster, name, ring_epoch);
+                reply.process = hello.peer.is_some().then_some(process);
                 if site != MAIN_SITE {
                     site.clone_into(&mut reply.site);
                 }

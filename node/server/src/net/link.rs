@@ -27,9 +27,9 @@ use quorate_client::{
 };
 use quorate_core::message::{Class, Message, batch, wire};
 use quorate_ring::Member;
-use quorate_wire::Hello;
+use quorate_wire::{Hello, PeerHello};
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, watch},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -91,6 +91,8 @@ pub(crate) struct Link {
     swept: Notify,
     /// Notified when the peer says that this node was removed from the ring.
     removed: Notify,
+    /// Gets the reason whenever the peer refuses this process as a clone.
+    duplicate: watch::Sender<String>,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
@@ -139,6 +141,7 @@ impl Link {
             back: Notify::new(),
             swept: Notify::new(),
             removed: Notify::new(),
+            duplicate: watch::Sender::default(),
             replaced: CancellationToken::new(),
         };
         link.send_queues().into_iter().for_each(SendQueue::open);
@@ -370,6 +373,7 @@ impl Link {
         &self,
         endpoint: Endpoint,
         redials: &Semaphore,
+        introduce: impl Fn(&str) -> PeerHello,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) {
         let mut backoff = BACKOFF_FIRST;
@@ -386,15 +390,14 @@ impl Link {
                 else => None,
             };
             let began = Instant::now();
-            let dialled = self
-                .dial(&endpoint)
-                .await
-                .and_then(|(connection, control)| {
+            let dialled = self.dial(&endpoint, introduce(&self.name)).await.and_then(
+                |(connection, control)| {
                     let peer = Arc::new(User::of_connection(&connection)?);
                     *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
                     check(&peer)?;
                     Ok((connection, control, peer))
-                });
+                },
+            );
             drop(turn);
             has_timed_out = dialled.is_err() && QUEUE_TIMEOUT <= began.elapsed();
             match dialled {
@@ -445,13 +448,18 @@ impl Link {
     async fn dial(
         &self,
         endpoint: &Endpoint,
+        peer: PeerHello,
     ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
         let dialled = async {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = Frames::new(recv);
+            let hello = Hello {
+                peer: Some(peer),
+                ..self.hello.clone()
+            };
             frames
-                .send_hello(&mut send, &self.hello, self.cluster)
+                .send_hello(&mut send, &hello, self.cluster)
                 .await
                 .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))
@@ -485,6 +493,7 @@ impl Link {
             (open().await, open().await, open().await)
         else {
             self.check_close_code(&connection);
+            self.check_for_duplicate(&connection);
             return Some("no streams".to_owned());
         };
         // Control messages go first, and published ones last. Priorities are strict, so requests and
@@ -520,6 +529,7 @@ impl Link {
             () = self.until_idle() => None,
         };
         self.set_connection(None);
+        self.check_for_duplicate(&connection);
         self.check_close_code(&connection);
         connection.close(
             quic_close_code(close::REPLACED),
@@ -534,6 +544,29 @@ impl Link {
         {
             self.removed.notify_one();
         }
+    }
+
+    /// Call this only if the peer's certificate is accepted, because a refusal as a clone stops this node.
+    fn check_for_duplicate(&self, connection: &Connection) {
+        if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
+            && closed.error_code == quic_close_code(close::DUPLICATE)
+        {
+            let reason = String::from_utf8_lossy(&closed.reason);
+            self.duplicate
+                .send_replace(format!("{} reports that {reason}", self.name));
+        }
+    }
+
+    /// Waits until the peer next refuses this process as a clone, and returns its reason.
+    pub(crate) async fn until_told_duplicate(&self) -> String {
+        // This cannot fail, because the link owns the sender.
+        let _ = self.duplicate.subscribe().changed().await;
+        self.duplicate.borrow().clone()
+    }
+
+    /// The `HOST:PORT` that this link dials.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
     }
 
     /// Waits until the peer says that this node was removed from the ring. Returns the peer's address.

@@ -5,7 +5,7 @@
 //! pass, the number of connections and handshakes and their duration are bounded. The node decides what
 //! a client may do, from the [`Principal`] made here.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    incumbents::Incumbents,
     intake::{Intake, set_receive_window},
     join,
 };
@@ -74,6 +75,7 @@ pub(crate) fn server_config(
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
     pub(crate) me: NodeId,
+    pub(crate) incumbents: Arc<Incumbents>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
@@ -87,6 +89,10 @@ enum AcceptError {
     Tls(#[from] TlsError),
     #[error("node {0:?} is not a member, and no admin has staged its join")]
     NotAMember(String),
+    #[error("the peer belongs to an earlier cluster with the same certificates")]
+    EarlierCluster,
+    #[error("{0} is already running at {1}")]
+    Duplicate(String, SocketAddr),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
@@ -241,7 +247,14 @@ impl QuicAcceptor {
             let mut frames = Frames::new(recv);
             let epoch = host.ring_epoch();
             let hello = frames
-                .receive_hello(&mut send, host.cluster, &host.name, &host.site, epoch)
+                .receive_hello(
+                    &mut send,
+                    host.cluster,
+                    &host.name,
+                    &host.site,
+                    epoch,
+                    host.process.id,
+                )
                 .await?;
             Ok((hello, (send, frames)))
         };
@@ -270,6 +283,12 @@ impl QuicAcceptor {
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
+        let name = &user.principal.name;
+        let peer = hello.peer.as_ref();
+        if peer.is_some_and(|peer| self.host.detect_second_cluster(name, peer)) {
+            self.refuse_peer(connection, id);
+            return Err(AcceptError::EarlierCluster);
+        }
         let link = self.host.link_to(id);
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
         else {
@@ -280,6 +299,21 @@ impl QuicAcceptor {
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
+        let admit = self
+            .incumbents
+            .admit(&self.host, name, link.address(), connection, peer);
+        if let Err(address) = Box::pin(admit).await {
+            let refusal = AcceptError::Duplicate(name.clone(), address);
+            connection.close(
+                quic_close_code(close::DUPLICATE),
+                refusal.to_string().as_bytes(),
+            );
+            return Err(refusal);
+        }
+        // Another member may have stopped a clone meanwhile, whose messages are still in the buffers.
+        if connection.close_reason().is_some() {
+            return Ok(());
+        }
         // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
@@ -308,6 +342,7 @@ impl QuicAcceptor {
                 },
             }
         }
+        self.incumbents.on_closed(id, connection);
         Ok(())
     }
 

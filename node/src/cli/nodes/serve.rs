@@ -3,7 +3,7 @@
 //! The first node founds the cluster, and the others join through any member. Alternatively, a few
 //! nodes can found it together, if each configuration lists all of them.
 
-use std::path::PathBuf;
+use std::{env, io, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
 use quorate_wire::ErrorCode;
 
@@ -51,6 +51,10 @@ pub(crate) struct ServeArgs {
     /// Name of the new cluster.
     #[arg(long, requires = "bootstrap")]
     cluster_name: Option<String>,
+    /// Accept that the data directories of ALL nodes were restored from volume snapshots taken seconds
+    /// apart. Pass it to every node, for one start only.
+    #[arg(long)]
+    from_snapshot: bool,
 }
 
 impl ServeArgs {
@@ -74,6 +78,7 @@ impl ServeArgs {
         config.weight = self.weight.or(config.weight);
         config.advertise = self.advertise.or(config.advertise);
         config.bootstrap = self.bootstrap;
+        config.from_snapshot = self.from_snapshot;
         if !self.join.is_empty() {
             config.join = self.join;
         }
@@ -83,8 +88,24 @@ impl ServeArgs {
         }
         match quorate_server::serve(&config, verbose) {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Cut) => Ok(0),
+            Err(error @ quorate_server::ServeError::MustRejoin) => {
+                let message = format!("{error} (restarting failed: {})", restart());
+                Err(Failure::new(ErrorCode::Internal, message))
+            }
             Err(error) if error.exit_code() == 2 => Err(Failure::usage(error.to_string())),
             Err(error) => Err(Failure::new(ErrorCode::Internal, error.to_string())),
         }
+    }
+}
+
+/// Replaces this process with a new run of the same command. Returns only if that fails.
+fn restart() -> io::Error {
+    let mut args = env::args_os();
+    match env::current_exe() {
+        Ok(program) => Command::new(program)
+            .arg0(args.next().unwrap_or_default())
+            .args(args)
+            .exec(),
+        Err(error) => error,
     }
 }

@@ -32,13 +32,8 @@ use crate::{
     runtime::context::Cx,
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write, checkpoint,
-        gap::Loss,
-        gc_epochs::META_GC_EPOCHS_KEY,
-        identity::state::Lifecycle,
-        pieces,
-        quarantine::{self, Quarantined},
-        scan::token_of,
-        trie::Depth,
+        gap::Loss, gc_epochs::META_GC_EPOCHS_KEY, identity::state::Lifecycle, quarantine,
+        scan::token_of, trie::Depth,
     },
 };
 
@@ -252,39 +247,11 @@ fn quarantine_writes(
     store_key: &Bytes,
     record: &Bytes,
 ) -> Vec<Write> {
-    let parsed = if table == Table::Hints {
-        RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key))
-    } else {
-        RecordKey::parse(store_key).map(|key| (None, key))
-    };
-    let Some((hint_for, key)) = parsed else {
-        return Vec::new();
-    };
-
-    if table == Table::Objects && cx.cluster.owners(&key) == [cx.cluster.me] {
+    let is_only_copy = |key: RecordKey| cx.cluster.owners(&key) == [cx.cluster.me];
+    if table == Table::Objects && RecordKey::parse(store_key).is_some_and(is_only_copy) {
         return Vec::new();
     }
-    let quarantined = Quarantined {
-        key,
-        hint_for,
-        since_ms: cx.now.wall_ms,
-    };
-    let mut writes = vec![
-        Write::Put {
-            table: Table::Meta,
-            key: quarantined.store_key(),
-            value: quarantine::wrap(why, record),
-        },
-        Write::Delete {
-            table,
-            key: store_key.clone(),
-        },
-    ];
-    if table == Table::Objects {
-        let table = Table::Pieces;
-        writes.extend(pieces::keys(store_key, record).map(|key| Write::Delete { table, key }));
-    }
-    writes
+    quarantine::move_record(why, cx.now.wall_ms, table, store_key, record)
 }
 
 /// Returns what is left of a table after a page; `None` if nothing is.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 
 use crate::{
-    cluster::is_ring_member,
+    cluster::{is_ring_member, lineage::is_of_second_cluster},
     effect::{
         event::{Event, Mark},
         outbox::Continuation,
@@ -277,7 +277,9 @@ impl RingChange {
             return;
         }
         let next = config.epoch.get() == known.epoch.get() + 1;
-        if next && config.previous != known.hash() {
+        if (next && config.previous != known.hash())
+            || is_of_second_cluster(known, &config, cx.cluster.me)
+        {
             let epoch = config.epoch;
             cx.out.event(Event::RingFork { epoch });
             return;

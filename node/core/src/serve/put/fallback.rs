@@ -10,6 +10,9 @@
 //! A fallback substitutes for one replica at a time, and counts once the hint is on its disk. A replica
 //! and its fallback together contribute at most one acknowledgement to W. Fallbacks never count towards
 //! the primary write quorum, PW.
+//!
+//! Fallbacks are chosen from the zones that have the fewest copies. If a hint must share a zone with another
+//! copy, the write briefly waits for a reachable node in a further zone, but never fails for lack of one.
 
 use bytes::Bytes;
 use litemap::LiteMap;
@@ -102,7 +105,22 @@ impl WriteOp {
             .cluster
             .reachable_fallbacks(&self.write.record_key, &[owner]);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
-        if let Some(holder) = fallbacks.into_iter().find(free) {
+        // Unlike the order of `fallbacks`, this count leaves out nodes that are silent but seem reachable.
+        let copies_beside = |node: &NodeId| {
+            let zone = cx.cluster.zone_of(*node);
+            let awaited = self
+                .waiting
+                .iter()
+                .filter(|(other, copy)| copy.fallback_at.is_some() && cx.cluster.reaches(**other));
+            let copies = awaited.map(|(other, _)| *other).chain(self.stored_on());
+            let copies = copies
+                .filter(|other| *other != cx.cluster.me)
+                .chain([cx.cluster.me]);
+            copies
+                .filter(|other| cx.cluster.zone_of(*other) == zone)
+                .count()
+        };
+        if let Some(holder) = fallbacks.into_iter().filter(free).min_by_key(copies_beside) {
             self.ask_fallback(cx, holder, owner);
         }
     }
@@ -134,7 +152,7 @@ impl WriteOp {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.meets_quorum(&self.quorum.without_primaries()) {
+        if self.meets_quorum(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
             return;
         }
         for node in silent {
@@ -223,6 +241,38 @@ impl WriteOp {
             |node| self.stored.contains(&node),
             SloppyFallbacks::For(&kept),
         )
+    }
+
+    /// True if a write that has met its quorum should wait for a copy in another zone. It waits at most
+    /// `replica_limit_max`, or a quarter of its remaining time.
+    pub(super) fn awaits_another_zone(&mut self, cx: &Cx<'_>) -> bool {
+        if self.hinted.is_empty() || self.quorum.is_met(|node| self.stored.contains(&node)) {
+            return false;
+        }
+        let cluster = cx.cluster;
+        let mut zones: Vec<_> = self.stored_on().map(|node| cluster.zone_of(node)).collect();
+        zones.sort_unstable();
+        zones.dedup();
+        let awaited = self.waiting.iter().filter(|(node, copy)| {
+            // A node that has refused the copy matters only until its fallback is asked.
+            cluster.reaches(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
+        });
+        // The coordinator's own disk may be the slow one.
+        let mut awaited = awaited.map(|(node, _)| *node).chain([cluster.me]);
+        let adds_zone = |node| {
+            let zone = cluster.zone_of(node);
+            let has_hint = self
+                .hinted
+                .iter()
+                .any(|holder| cluster.site_of(*holder) == zone.site);
+            has_hint && !zones.contains(&zone)
+        };
+        if self.quorum.needed() <= zones.len() || !awaited.any(adds_zone) {
+            return false;
+        }
+        let now = cx.now.mono;
+        let wait = (self.deadline.since(now) / 4).min(cx.limits.replica_limit_max);
+        now < *self.zone_deadline.get_or_insert(now + wait)
     }
 
     /// Returns all nodes that have stored the write, as a record or as a hint.

@@ -44,6 +44,7 @@ impl WriteOp {
         }
         owners.retain(|node| *node != cluster.me && !self.stored.contains(node));
         let mut remote: LiteMap<&str, Nodes> = LiteMap::new();
+        let mut unreachable = Nodes::new();
         for node in owners {
             let is_needed = self.quorum.has_voter(node);
             if is_needed {
@@ -61,8 +62,12 @@ impl WriteOp {
                 self.send_record_or_delta(cx, node, delta);
             }
             if is_needed && self.write.sloppy && !cluster.reaches(node) {
-                self.ensure_fallback(cx, node);
+                unreachable.push(node);
             }
+        }
+        // The choice of a fallback depends on the zones of all other copies.
+        for node in unreachable {
+            self.ensure_fallback(cx, node);
         }
         for (_, owners) in remote {
             self.relay_to_remote_site(cx, owners, delta);

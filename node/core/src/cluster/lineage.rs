@@ -1,0 +1,120 @@
+//! Detects that a cluster has been founded twice.
+//!
+//! A founder that has lost all its files cannot tell that this is not its first start, so it founds a second
+//! cluster with the same id. A configuration counts the data directories that have been retired. While that
+//! count is zero, no member has ever left or changed its directory, so a configuration that says otherwise
+//! is none of its predecessors.
+//!
+//! Not decided here: how a node leaves the second cluster. The server does that while the node is stopped.
+
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Voter};
+
+/// Who says that this node's cluster is a second one, which determines how far that can be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Witness {
+    /// Another founder, which has never taken part in this cluster.
+    Founder,
+    /// A node outside the ring.
+    Outsider,
+}
+
+/// Checks whether `caller` is a member of an earlier cluster, in which this node, `me`, has the data
+/// directory `expected`.
+#[must_use]
+pub fn witness_of_earlier_cluster(
+    config: &ClusterConfig,
+    me: Voter,
+    caller: NodeId,
+    expected: NodeUuid,
+) -> Option<Witness> {
+    // A sole member takes part in every change, so it cannot have missed that the caller has joined.
+    let is_alone = config.voters.iter().all(|voter| voter.node == me.node);
+    let is_another = config.voters.contains(&me) && ![me.uuid, NodeUuid::ANY].contains(&expected);
+    if config.retired(None) != 0 || !(is_alone || is_another) {
+        return None;
+    }
+    if config.member(caller).is_none() {
+        return Some(Witness::Outsider);
+    }
+    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(Witness::Founder)
+}
+
+/// True if `newer` cannot be a successor of `ours`, because it has never named this node's data directory.
+pub(crate) fn is_of_second_cluster(
+    ours: &ClusterConfig,
+    newer: &ClusterConfig,
+    me: NodeId,
+) -> bool {
+    let names_me = |config: &ClusterConfig| {
+        config
+            .directory(me)
+            .is_some_and(|uuid| uuid != NodeUuid::ANY)
+    };
+    names_me(ours) && !names_me(newer) && newer.retired(None) == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Witness::{Founder, Outsider},
+        *,
+    };
+    use crate::node::fixture::{Fixture, node, shared};
+
+    const LOST: NodeUuid = NodeUuid::new(99);
+
+    fn voter(number: usize) -> Voter {
+        Voter {
+            node: node(number),
+            uuid: NodeUuid::new(number as u128),
+        }
+    }
+
+    /// Returns a new cluster that has named the directories of some founders.
+    fn founded(founders: usize, named: &[usize]) -> ClusterConfig {
+        let named: Vec<_> = named.iter().copied().map(voter).collect();
+        shared(founders)
+            .cluster
+            .config
+            .naming(&named, String::new())
+    }
+
+    #[test]
+    fn only_a_contradiction_proves_an_earlier_cluster() {
+        let own = voter(1).uuid;
+        let (one, two, all) = (
+            founded(1, &[1]),
+            founded(3, &[1, 2]),
+            founded(3, &[1, 2, 3]),
+        );
+        let rebuilt = two
+            .suspending(&[node(1)], String::new())
+            .naming(&[voter(1)], String::new());
+        for (case, config, caller, expected, witness) in [
+            ("replaced", &one, 2, LOST, Some(Outsider)),
+            ("rolled back", &one, 2, own, Some(Outsider)),
+            ("two replaced", &two, 3, LOST, Some(Founder)),
+            ("all replaced", &all, 4, LOST, Some(Outsider)),
+            ("late founder", &two, 3, NodeUuid::ANY, None),
+            ("missed a join", &all, 4, own, None),
+            ("wiped", &founded(3, &[]), 2, LOST, None),
+            ("called by a second cluster", &all, 2, LOST, None),
+            ("caller missed a rebuild", &rebuilt, 3, LOST, None),
+        ] {
+            let found = witness_of_earlier_cluster(config, voter(1), node(caller), expected);
+            assert_eq!(found, witness, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_member_ignores_the_configuration_of_a_second_cluster_with_a_higher_epoch() {
+        let mut fixture = Fixture::new(3);
+        fixture.name_directories();
+        let before = fixture.config();
+        let second = (0..9).fold(founded(3, &[2, 3]), |config, _| {
+            config.with_access(Vec::new())
+        });
+        fixture.adopt(&second);
+        assert_eq!(fixture.config(), before);
+    }
+}

@@ -1,0 +1,168 @@
+//! Admits one process for each peer, so that a clone cannot displace a node that is still running.
+//!
+//! A clone has the certificate and the data of the original, and looks like a node that has moved. So before
+//! this node reads any message of a new process, it dials the addresses at which it has known that peer. If a
+//! different process responds, the new one is refused. A restart at the same address needs no such probe.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quinn::{Connection, ConnectionError, Endpoint};
+use quorate_client::{
+    tls::Alpn,
+    transport::{close, connect_any},
+};
+use quorate_ring::NodeId;
+use quorate_wire::{Hello, PeerHello};
+use tokio::{
+    net::lookup_host,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    access::user::User,
+    host::Host,
+    net::frames::{Frames, HANDSHAKE_TIMEOUT, quic_close_code},
+};
+
+/// How long a probe waits for a peer that seems unreachable. If another member does reach the original, a
+/// clone is refused there and stops within this time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Slow DNS must not keep peers from connecting.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The process that was last admitted for a peer.
+#[derive(Clone, Copy)]
+struct Incumbent {
+    /// `None` for release 0.3.0.
+    process: Option<u64>,
+    address: SocketAddr,
+}
+
+/// The admitted processes of all peers that have connected.
+pub(crate) struct Incumbents {
+    endpoint: Endpoint,
+    known: Mutex<BTreeMap<NodeId, Incumbent>>,
+}
+
+impl Incumbents {
+    pub(crate) fn new(endpoint: Endpoint) -> Self {
+        Self {
+            endpoint,
+            known: Mutex::default(),
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, Incumbent>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Admits the process that has connected as the peer `name`, whose address in the cluster is `listed`.
+    /// Fails with the address of another process that still runs as that peer.
+    pub(super) async fn admit(
+        &self,
+        host: &Host,
+        name: &str,
+        listed: &str,
+        connection: &Connection,
+        hello: Option<&PeerHello>,
+    ) -> Result<(), SocketAddr> {
+        let id = NodeId::of_name(name);
+        let caller = Incumbent {
+            process: hello.map(|hello| hello.process),
+            address: canonical(connection.remote_address()),
+        };
+        let known = self.known().get(&id).copied();
+        let is_new = known.is_none_or(|known| known.process != caller.process);
+        if is_new && known.is_none_or(|known| known.address != caller.address) {
+            let found = timeout(LOOKUP_TIMEOUT, lookup_host(listed)).await;
+            let mut addresses: Vec<_> = found.into_iter().flatten().flatten().collect();
+            if addresses.contains(&caller.address) {
+                addresses.clear();
+            }
+            // The name of a pod may already lead to the clone, so the last socket address comes first.
+            if let Some(known) = known {
+                addresses.retain(|address| *address != known.address);
+                addresses.insert(0, known.address);
+            }
+            let probe = timeout(HANDSHAKE_TIMEOUT, self.probe(host, name, addresses));
+            let running = tokio::select! {
+                biased;
+                running = probe => running.ok().flatten(),
+                () = until_unreachable(host, id) => None,
+            };
+            if let Some(other) = running.filter(|other| other.process != caller.process) {
+                return Err(other.address);
+            }
+        }
+        if connection.close_reason().is_none() {
+            self.known().insert(id, caller);
+            if let Some(hello) = hello.filter(|_| is_new) {
+                host.on_new_process(id, hello);
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets a process that has shut down, so that its successor does not wait for a probe.
+    pub(super) fn on_closed(&self, peer: NodeId, connection: &Connection) {
+        if let Some(ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
+            && closed.error_code == quic_close_code(close::SHUTDOWN)
+        {
+            self.known().remove(&peer);
+        }
+    }
+
+    /// Returns the process that responds first at one of these addresses with a valid certificate for `name`.
+    async fn probe(
+        &self,
+        host: &Host,
+        name: &str,
+        addresses: Vec<SocketAddr>,
+    ) -> Option<Incumbent> {
+        let config = host
+            .credentials()
+            .client_config(Alpn::Peer, Some(name))
+            .ok()?;
+        let connection = connect_any(&self.endpoint, &config, addresses.into_iter())
+            .await?
+            .ok()?;
+        host.check_user(&User::of_connection(&connection).ok()?)
+            .ok()?;
+        let (mut send, recv) = connection.open_bi().await.ok()?;
+        // With `joins`, the peer does not treat this connection as a link, and does not probe in return.
+        let hello = Hello {
+            joins: true,
+            peer: Some(host.peer_hello(name)),
+            ..Hello::new(host.cluster, &host.name, 0)
+        };
+        let reply = Frames::new(recv)
+            .send_hello(&mut send, &hello, host.cluster)
+            .await
+            .ok()?;
+        connection.close(
+            quic_close_code(close::SHUTDOWN),
+            b"only checking that this node still runs",
+        );
+        Some(Incumbent {
+            process: reply.process,
+            address: canonical(connection.remote_address()),
+        })
+    }
+}
+
+async fn until_unreachable(host: &Host, peer: NodeId) {
+    sleep(PROBE_TIMEOUT).await;
+    while host.has_heartbeats_of(peer) {
+        sleep(PROBE_TIMEOUT / 10).await;
+    }
+}
+
+/// A socket that listens on IPv6 reports its IPv4 peers with mapped addresses.
+const fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
