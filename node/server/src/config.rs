@@ -44,6 +44,7 @@ const DEFAULT_THREADS_MAX: usize = 8;
 /// One node's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct NodeConfig {
     /// The node's name: the one in its certificate and in `members`.
     pub name: String,
