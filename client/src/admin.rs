@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_ring::Ring;
-pub use quorate_ring::{BadCounts, Phase, PlacementRule, SiteCounts, Target};
+pub use quorate_ring::{BadCounts, ClusterVersion, Phase, PlacementRule, SiteCounts, Target};
 pub use quorate_wire::{
     AccessChange, AccessReply, AccessRules, BadCredentialId, BucketInfo, BucketPlacement, BusyKey,
     BusyName, ClusterStatus, CompactionStatus, CopyState, CredentialId, CredentialUse, Explanation,
@@ -29,6 +29,7 @@ pub use quorate_wire::{
     ReplicaReport, RingPlan, RingStatus, ScrubStatus, SiteLag, SlowReport, SlowRequest,
     StagedChange, Subject, TermKind, TopReport, TransferRow, UnderReplicated,
     bulk_load::{BulkLoad, BulkLoads, KeptContents},
+    upgrade::UpgradeState,
 };
 use quorate_wire::{
     AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorBody, ErrorCode,
@@ -401,6 +402,22 @@ impl Admin {
             percent: Some(percent),
         };
         ask!(self, request.within(0), Effect::Idempotent, Response::Maintenance(_) => percent)
+    }
+
+    /// Completes a rolling upgrade, and returns the new cluster version. Afterwards no node can be rolled
+    /// back. Repeating the call is safe, and completes an interrupted one.
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](ErrorCode::Conflict) if a node runs an older release, and
+    /// [`Unavailable`](ErrorCode::Unavailable) if one does not respond. The message names the node.
+    pub async fn finalize_upgrade(&self) -> Result<ClusterVersion> {
+        ask!(
+            self,
+            MaintenanceRequest::Finalize.within(0),
+            Effect::Once,
+            Response::Maintenance(MaintenanceReply::Finalize(version)) => version
+        )
     }
 
     /// Returns which nodes keep hints, and for whom.

@@ -134,6 +134,10 @@ pub struct ClusterConfig {
 
 impl ClusterConfig {
     /// Returns the first configuration of a cluster. No data directory is registered for its members yet.
+    ///
+    /// A founder with an empty directory cannot tell whether its cluster is new or in the middle of an
+    /// upgrade. This configuration therefore has the oldest cluster version. Only a new cluster still has to
+    /// choose its successor, which gets the newest version.
     #[must_use]
     pub fn founding(ring: Ring) -> Self {
         Self {
@@ -151,7 +155,7 @@ impl ClusterConfig {
             note: "founded".to_owned(),
             buckets: Vec::new(),
             access: Vec::new(),
-            version: ClusterVersion::NEWEST,
+            version: ClusterVersion::OLDEST,
         }
     }
 
@@ -351,6 +355,9 @@ impl ClusterConfig {
             note,
             ..self.clone()
         };
+        if self.previous == 0 {
+            next.version = ClusterVersion::NEWEST;
+        }
         if phase == Phase::Stable {
             next.joining_or_leaving.clear();
         }

@@ -168,6 +168,11 @@ fn the_chart_installs_this_release() {
 #[test]
 fn the_chapter_on_releases_has_every_format_and_this_version() {
     let version = env!("CARGO_PKG_VERSION");
+    let version = if version.ends_with("-dev") {
+        "Unreleased"
+    } else {
+        version
+    };
     assert!(RELEASES.contains(&format!("\n## {version}\n")), "{version}");
     let workspace = quorate_harness::workspace();
     let rows = RELEASES.lines().filter(|line| line.ends_with(".rs` |"));

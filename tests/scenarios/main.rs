@@ -78,6 +78,7 @@ mod storage;
 mod strong;
 mod swaps;
 mod tokens;
+mod upgrade;
 
 const KEY: u32 = 0;
 

@@ -17,4 +17,5 @@ pub mod strong;
 pub(crate) mod swaps;
 pub mod terms;
 pub(crate) mod tokens;
+pub mod upgrade;
 pub mod workload;

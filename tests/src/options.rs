@@ -353,6 +353,8 @@ pub struct Options {
     pub sites: SiteOptions,
     /// What the clients of strong (linearizable) keys do.
     pub strong: StrongOptions,
+    /// Whether the cluster starts with the previous release, and is upgraded during the run.
+    pub upgrades: bool,
     /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
     /// without changing its other random choices.
     pub muted: Vec<&'static str>,
@@ -410,6 +412,7 @@ impl Options {
             .with_sites()
             .with_small_pages()
             .with_few_circles()
+            .with_upgrade()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to

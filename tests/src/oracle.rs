@@ -24,6 +24,7 @@ pub mod durability;
 mod excuses;
 pub mod expiry;
 pub mod feed;
+pub(crate) mod formats;
 pub mod gc;
 pub mod handover;
 pub mod health;

@@ -90,6 +90,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_convergence();
     world.probe_overlap();
     world.plan_drain();
+    world.plan_upgrade();
     world.plan_define();
     world.take_some_token();
     world.swap_some();
@@ -139,6 +140,7 @@ impl World {
         }
         self.discard_dead_disks();
         self.forget_dead_spares();
+        self.complete_upgrade()?;
         self.abandon_last_load()?;
         self.take_last_tokens();
         let mut rounds = 0;

@@ -48,6 +48,7 @@ use crate::{
         strong::StrongClients,
         swaps::SwapClients,
         tokens::TokenClients,
+        upgrade::Upgrade,
         workload::{Attempt, Call, Heard, Workload},
     },
     faults::{nemesis::Nemesis, node_loss::NodeLoss},
@@ -178,6 +179,8 @@ pub struct World {
     pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
+    /// The release of each node, and the progress of the upgrade.
+    pub upgrade: Upgrade,
     pub(crate) tokens: TokenClients,
     pub(crate) swaps: SwapClients,
     /// Clients of strong keys.
@@ -285,6 +288,7 @@ impl World {
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
             swaps: SwapClients::new(&options),
+            upgrade: Upgrade::new(&options),
             tokens: TokenClients::new(&options),
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
@@ -370,6 +374,7 @@ impl World {
             Event::Follow(consumer) => self.follow(consumer),
             Event::Converge => self.ask_whether_converged(),
             Event::Overlap => self.probe_overlap(),
+            Event::Upgrade => self.continue_upgrade(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Swap => self.swap_some(),
@@ -668,6 +673,9 @@ impl World {
                 self.rule(Err(broken));
                 break;
             }
+            let Some(output) = self.pass_through_release(node, &machine, output) else {
+                continue;
+            };
             match output {
                 Output::Send { to, class, message } => self.say(node, &machine, to, class, message),
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),

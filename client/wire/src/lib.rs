@@ -52,6 +52,7 @@ pub mod response;
 pub mod ring;
 pub mod session;
 mod sites;
+pub mod upgrade;
 pub mod version;
 mod words;
 

@@ -2,6 +2,7 @@
 //! and drain nodes.
 
 use bytes::Bytes;
+use quorate_ring::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -73,6 +74,8 @@ pub enum MaintenanceRequest {
         /// The most requests to report: 1 to 1,000.
         limit: u32,
     },
+    /// Completes a rolling upgrade: raises the cluster version to the newest one of the node's release.
+    Finalize,
 }
 
 /// The answer to the variant of [`MaintenanceRequest`] with the same name.
@@ -101,6 +104,8 @@ pub enum MaintenanceReply {
     Top(Box<TopReport>),
     /// Slow and failed requests of all nodes.
     Slow(SlowReport),
+    /// The cluster version that is now in force.
+    Finalize(ClusterVersion),
 }
 
 /// The anti-entropy state of two replicas, as reported by `node`.

@@ -1,7 +1,7 @@
 //! Answers from nodes to clients.
 
 use bytes::Bytes;
-use quorate_ring::Phase;
+use quorate_ring::{ClusterVersion, Phase};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -342,6 +342,12 @@ pub struct NodeStatus {
     pub disk_low: Option<u64>,
     /// The Quorate release that the node runs; `None` if the node has not answered.
     pub version: Option<String>,
+    /// The newest cluster version that the node's release supports; `None` if unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub supported_version: Option<ClusterVersion>,
+    /// The cluster version that a release must support to open the node's data directory; `None` if unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory_version: Option<ClusterVersion>,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
     /// The peer that has gone longest without a successful anti-entropy comparison with this node,
@@ -457,6 +463,17 @@ pub struct ClusterStatus {
     /// Set while the ring has fewer nodes than a bucket has replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under_replicated: Option<UnderReplicated>,
+    /// The cluster version, which `quorate cluster finalize` raises.
+    #[serde(default, skip_serializing_if = "is_first_version")]
+    pub cluster_version: ClusterVersion,
+}
+
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_first_version(version: &ClusterVersion) -> bool {
+    *version == ClusterVersion::V1
 }
 
 /// Buckets that have more replicas than the ring has nodes.

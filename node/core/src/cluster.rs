@@ -208,21 +208,29 @@ impl Cluster {
         }
     }
 
-    /// Puts a configuration into force, and returns the previous one.
+    /// Checks that this release can decode the buckets and the access table of a configuration.
+    pub(crate) fn check_readable(&self, config: &ClusterConfig) -> Result<(), BadCatalogue> {
+        if config.buckets != self.config.buckets {
+            Catalogue::of_config(config, self.founding.replicas_limit())?;
+        }
+        AccessTable::of_config(config).map(drop)
+    }
+
+    /// Puts a [readable](Self::check_readable) configuration into force, and returns the previous one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
         (self.ring, self.other) = read_and_second_rings(config);
-        if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
-            && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
-        {
+        let checked = "only a readable configuration is stored";
+        if config.buckets != self.config.buckets || !self.ring.rules().is_empty() {
+            let agreed =
+                Catalogue::of_config(config, self.founding.replicas_limit()).expect(checked);
             self.catalogue = agreed;
         }
-        if config.access != self.config.access
-            && let Ok(agreed) = AccessTable::of_config(config)
-        {
+        if config.access != self.config.access {
+            let agreed = AccessTable::of_config(config).expect(checked);
             self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));

@@ -35,6 +35,7 @@ use crate::{
     effect::{
         activity::timeline::Timeline,
         api::{HostStatus, KnownMembers, Moment, Output, RequestId},
+        event::Event,
     },
     maintain::rebalance::change::RingChange,
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
@@ -72,6 +73,9 @@ impl Node {
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
         let mut shared = Shared::new(&options, now)?;
+        for state in &options.stored_ring.unreadable {
+            shared.out.event(Event::Unreadable(state));
+        }
         let unfinished = options.stored_ring.quarantine_reason();
         let mut parts = Parts::new(options, &shared.cluster);
         shared.replica.set_tree_depth(shared.cluster.tree_depth());

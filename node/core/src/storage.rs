@@ -26,6 +26,7 @@ pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
     Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
+pub use ring::{META_VERSION_KEY, directory_version_in, store_directory_version};
 pub use scan::Bounds;
 
 /// The result of a scan.

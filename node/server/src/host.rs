@@ -61,6 +61,7 @@ use tokio_util::sync::CancellationToken;
 use self::requests::{OpenRequest, OpenRequests, Recipient};
 use crate::{
     access::{Connections, token::TokenVerifier},
+    config::error::ServeError,
     disk::{
         readers::{ReadResult, Readers},
         store_thread::Store,
@@ -112,7 +113,7 @@ pub(super) struct Host {
     dialler: Dialler,
     relayed: relay::Receiver,
     op_ids: op_ids::OpIds,
-    /// Cancelled when the node has to stop because its store failed.
+    /// Cancelled when the node has to stop, for example because its store failed.
     pub(super) failed: CancellationToken,
 }
 
@@ -138,7 +139,7 @@ struct HostState {
     bucket_labels: BucketLabels,
     /// The instant at which the timer task will next wake up.
     armed: Option<Instant>,
-    failure: Option<String>,
+    failure: Option<ServeError>,
 }
 
 /// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
@@ -319,6 +320,13 @@ impl Host {
         }
         let outgoing = mem::take(&mut inner.outgoing);
         let ring_changed = mem::take(&mut inner.ring_changed);
+        if ring_changed {
+            let version = inner.node.view().config().version;
+            inner
+                .links
+                .values()
+                .for_each(|link| link.require_version(version));
+        }
         let end = self.clock.mono();
         inner.busy += end.since(now.mono);
         drop(inner);
@@ -499,7 +507,10 @@ impl Host {
                     self.recent_events
                         .record(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
-                        inner.failure = Some(reason);
+                        inner.failure = Some(ServeError::store(&self.disk.dir, &reason));
+                        self.failed.cancel();
+                    } else if let Event::UnreadableConfig { reason } = event {
+                        inner.failure = Some(ServeError::UnreadableConfig(reason));
                         self.failed.cancel();
                     }
                 }
@@ -515,6 +526,7 @@ impl Host {
         }
         match self.dialler.create_link(member, &self.buffers) {
             Ok(link) => {
+                link.require_version(inner.node.view().config().version);
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
                     old.mark_replaced();
@@ -748,9 +760,9 @@ impl Host {
         self.inner().node.view().in_flight()
     }
 
-    /// Why the store failed, if it did.
-    pub(super) fn store_failure(&self) -> Option<String> {
-        self.inner().failure.clone()
+    /// Takes the reason why the node has stopped itself, if it did.
+    pub(super) fn take_failure(&self) -> Option<ServeError> {
+        self.inner().failure.take()
     }
 
     /// Lets the store's thread flush and end.

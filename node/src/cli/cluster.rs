@@ -3,6 +3,7 @@
 mod access;
 mod bucket;
 mod check;
+mod finalize;
 mod index;
 mod ring;
 mod ring_show;
@@ -55,6 +56,16 @@ pub(crate) enum HealthCommand {
         "cluster check --down-site us",
     ]))]
     Check(check::CheckArgs),
+    /// Complete a rolling upgrade, after every node runs the new release.
+    ///
+    /// This enables the features that need new formats. Afterwards no node can be rolled back. If the command
+    /// is interrupted, repeat it.
+    #[command(after_help = examples(&["cluster finalize --yes"]))]
+    Finalize {
+        /// Confirm that the previous release is no longer needed.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -116,6 +127,9 @@ impl ClusterCommand {
                 status.run(client, out).await
             }
             Self::Cluster(HealthCommand::Check(check)) => check.run(client, out).await,
+            Self::Cluster(HealthCommand::Finalize { yes }) => {
+                finalize::run(client, *yes, out).await
+            }
             Self::Cluster(HealthCommand::WaitConverged) => {
                 repair::wait_converged(client, timeout, out).await
             }

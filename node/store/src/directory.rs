@@ -1,7 +1,7 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate store 3"; checked before anything else is read
+//! DIR/FORMAT             "quorate store N"; checked before anything else is read
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
@@ -24,8 +24,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The format of data directories that this version reads and writes.
-pub const FORMAT: u32 = 3;
+use quorate_core::storage::{Write as StoreWrite, directory_version_in};
+
+use crate::engine::CommitError;
+
+/// The newest format of data directories that this release reads and writes.
+pub const FORMAT: u32 = 4;
+/// The format at cluster version 1; each further version adds one. A new directory starts with it, because
+/// its node may be joining a cluster that can still be rolled back.
+const FIRST_FORMAT: u32 = 3;
 
 const FORMAT_PREFIX: &str = "quorate store ";
 /// How the names in a data directory begin.
@@ -139,7 +146,7 @@ impl Directory {
         };
         // Another process may have created the directory before this one got the lock.
         if !has_format(path)? {
-            directory.write_format().map_err(io)?;
+            directory.write_format(FIRST_FORMAT).map_err(io)?;
         }
         Ok(directory)
     }
@@ -185,8 +192,23 @@ impl Directory {
         File::open(&self.path)?.sync_all()
     }
 
+    /// Raises the format if this batch raises the directory's version. Call it before committing the batch.
+    pub(super) fn raise_format_for(&self, writes: &[StoreWrite]) -> Result<(), CommitError> {
+        let Some(version) = writes.iter().filter_map(directory_version_in).max() else {
+            return Ok(());
+        };
+        let format = FIRST_FORMAT + u32::from(version.get()) - 1;
+        self.write_format(format).map_err(|error| {
+            if error.kind() == io::ErrorKind::StorageFull {
+                CommitError::Full
+            } else {
+                CommitError::Failed(format!("cannot write the FORMAT file: {error}"))
+            }
+        })
+    }
+
     /// Writes the FORMAT file atomically: a torn one would make the directory unusable.
-    fn write_format(&self) -> io::Result<()> {
+    fn write_format(&self, format: u32) -> io::Result<()> {
         // The directory holds keys and user data. In a git checkout they could be committed by
         // accident.
         if let Ok(mut rules) = File::create_new(self.path.join(".gitignore")) {
@@ -195,14 +217,14 @@ impl Directory {
         let mut file = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(&self.path)?;
-        writeln!(file, "{FORMAT_PREFIX}{FORMAT}")?;
+        writeln!(file, "{FORMAT_PREFIX}{format}")?;
         file.as_file().sync_all()?;
         file.persist(self.path.join("FORMAT"))?;
         self.sync()
     }
 }
 
-/// Returns true if the directory has this version's format, and false if it holds no store yet. Refuses
+/// Returns true if the directory has a supported format, and false if it holds no store yet. Refuses
 /// every other directory. Only reads.
 fn has_format(dir: &Path) -> Result<bool, OpenError> {
     let path = dir.join("FORMAT");
@@ -226,7 +248,7 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
     let dir = dir.to_owned();
     let number = text.strip_prefix(FORMAT_PREFIX).map(str::trim_end);
     match number.and_then(|number| number.parse().ok()) {
-        Some(FORMAT) => Ok(true),
+        Some(FIRST_FORMAT..=FORMAT) => Ok(true),
         Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
         Some(_) => Err(OpenError::Older { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
@@ -270,14 +292,14 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 4\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 5\n").unwrap();
         let error = Directory::open(dir.path()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 4, .. }),
+            matches!(error, OpenError::Newer { found: 5, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 4\n");
+        assert_eq!(left, "quorate store 5\n");
     }
 
     #[test]

@@ -245,6 +245,10 @@ impl Engine for FjallEngine {
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
         self.write(|writer| {
             writer.check_space(writes)?;
+            writer
+                .directory
+                .raise_format_for(writes)
+                .map_err(Halt::Error)?;
             writer.keep_pace_with_compactions(writes)?;
             writer.replace_full_memtable()?;
             writer.commit(writes, persist)

@@ -199,6 +199,7 @@ fn administration() -> Vec<Request> {
             node: node(),
             on: true,
         },
+        MaintenanceRequest::Finalize,
         MaintenanceRequest::Top,
         MaintenanceRequest::Slow { limit: 1 },
     ];

@@ -114,6 +114,25 @@ fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
     let shop = HttpClient::of(&dev, 1).with_token(read(&dev, "shop.token").trim());
     assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
+    finalize(&dev);
+    assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
+}
+
+/// Checks that the directories keep the format of 0.3.0 until the upgrade is finalized.
+fn finalize(dev: &Dev) {
+    let check = |upgrade: &str, version: u8, format: &str| {
+        wait_until("the status shows the state of the upgrade", || {
+            let status = dev.ok(&words("cluster status")).json;
+            status["upgrade"] == upgrade && status["cluster_version"] == version
+        });
+        for number in 1..=NODES {
+            let found = fs::read_to_string(dev.path(&format!("node{number}/data/FORMAT")));
+            assert_eq!(found.unwrap(), format);
+        }
+    };
+    check("ready", 1, "quorate store 3\n");
+    dev.ok(&words("cluster finalize --yes"));
+    check("finalized", 2, "quorate store 4\n");
 }
 
 #[test]

@@ -59,6 +59,7 @@ impl Options {
             strong: StrongOptions::NONE,
             data: DataOptions::default(),
             sites: super::SiteOptions::default(),
+            upgrades: false,
             muted: Vec::new(),
         }
     }

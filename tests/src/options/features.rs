@@ -125,6 +125,12 @@ impl Options {
         self
     }
 
+    /// One run in five is a rolling upgrade.
+    pub(super) fn with_upgrade(mut self) -> Self {
+        self.upgrades = Rng::new(self.seed, 0x0c75).chance(200_000);
+        self
+    }
+
     /// In many runs, some clients use strong keys.
     pub(super) fn with_strong_keys(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x091c);

@@ -109,6 +109,9 @@ impl World {
             // The simulated network never corrupts messages, so a damaged message means that its sender
             // passed on bad data.
             NodeEvent::DamagedMessage { .. } => self.never("no phantom (P8)", event),
+            NodeEvent::UnreadableConfig { .. } | NodeEvent::Unreadable(_) => {
+                self.never(super::formats::PROMISE, event)
+            }
             NodeEvent::RingFork { .. } => self.never("single ring history (W8)", event),
             NodeEvent::FallbackUsed { .. }
             | NodeEvent::HintDelivered { .. }

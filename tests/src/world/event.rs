@@ -81,6 +81,8 @@ pub enum Event {
     Operator,
     /// A node learns that a client cancels an attempt.
     Cancel(usize, u64),
+    /// An operator takes the next step of a rolling upgrade.
+    Upgrade,
     /// An operator drains a node, or puts it back into service.
     Drain,
     /// A client creates, changes or drops a bucket.

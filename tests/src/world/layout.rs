@@ -13,8 +13,8 @@ use quorate_core::{
     storage::RecordKey,
 };
 use quorate_ring::{
-    BucketPlacements, Change, ClusterConfig, Member, NodeId, Partitions, Placement, Plan, Ring,
-    Staged, Token,
+    BucketPlacements, Change, ClusterConfig, ClusterVersion, Member, NodeId, Partitions, Placement,
+    Plan, Ring, Staged, Token,
 };
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, name};
 
@@ -195,6 +195,13 @@ impl Layout {
 pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
     ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
+        // With a predecessor, the cluster counts as one that the previous release has founded.
+        previous: run.upgrades.into(),
+        version: if run.upgrades {
+            ClusterVersion::OLDEST
+        } else {
+            ClusterVersion::NEWEST
+        },
         ..ClusterConfig::founding(ring.clone())
     }
 }

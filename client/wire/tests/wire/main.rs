@@ -408,6 +408,7 @@ fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
         ),
         (
             Response::Status(ClusterStatus {
+                cluster_version: quorate_ring::ClusterVersion::V1,
                 cluster_name: "dev".to_owned(),
                 cluster_id: "00".to_owned(),
                 epoch: 1,
@@ -479,7 +480,7 @@ fn hello_and_its_answer_have_these_bytes() {
     assert_eq!(
         hex(&encoded),
         "45000000e80300010000000000000000\
-         85a970726f746f5f6d696e01a970726f746f5f6d617801a7636c7573746572c410000000\
+         85a970726f746f5f6d696e01a970726f746f5f6d617802a7636c7573746572c410000000\
          00000000000000000000000007a46e616d65a26331aa72696e675f65706f636803"
     );
     assert_eq!(decode_body::<Hello>(&encoded[16..]).unwrap(), hello);

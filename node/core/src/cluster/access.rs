@@ -126,6 +126,7 @@ impl<'a> Right<'a> {
             | MaintenanceRequest::Quarantine { .. }
             | MaintenanceRequest::Discard { .. }
             | MaintenanceRequest::TransferShare { percent: Some(_) }
+            | MaintenanceRequest::Finalize
             | MaintenanceRequest::Top
             | MaintenanceRequest::Slow { .. }
             | MaintenanceRequest::Drain { .. } => Self::ADMIN,

@@ -189,7 +189,7 @@ pub struct Catalogue {
 
 /// The error for an encoded catalogue that is damaged, or has a format unknown to this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the bucket catalogue is corrupt or has an unsupported format")]
+#[error("the bucket catalogue or the access table is corrupt, or has an unsupported format")]
 pub struct BadCatalogue;
 
 fn default_info(name: &str) -> BucketInfo {

@@ -34,6 +34,14 @@ use crate::{
     storage::Write,
 };
 
+/// Decodes a member list. A corrupt one is reported and skipped, because other nodes send theirs again.
+fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
+    records_from_bytes(bytes).unwrap_or_else(|| {
+        out.event(Event::Unreadable("a list of members"));
+        Vec::new()
+    })
+}
+
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
     /// after `load_known_members`, which loads the previously announced address from disk.
@@ -83,7 +91,7 @@ impl Cluster {
     /// from, so they are forgotten soon unless another node has heard from them.
     pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let long = self.limits.forget_after.as_secs();
-        for mut record in records_from_bytes(members) {
+        for mut record in decode_members(out, members) {
             record.away_s = record.away_s.max(long - long / 8);
             self.upsert_record(out, &record);
         }
@@ -344,7 +352,7 @@ impl Cluster {
     /// Merges the list of nodes that another node knows.
     pub(crate) fn merge_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let mut changed = false;
-        for record in records_from_bytes(members) {
+        for record in decode_members(out, members) {
             changed |= self.upsert_record(out, &record);
         }
         if changed {

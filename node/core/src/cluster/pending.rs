@@ -153,11 +153,10 @@ pub fn records_to_bytes(records: &[MemberRecord]) -> Bytes {
         .into()
 }
 
-/// Decodes the output of [`records_to_bytes`]. Returns no member records if the bytes are damaged:
-/// other nodes will send them again.
+/// Decodes the output of [`records_to_bytes`]. Returns `None` if the bytes are corrupt.
 #[must_use]
-pub fn records_from_bytes(bytes: &[u8]) -> Vec<MemberRecord> {
-    decode_body(bytes).unwrap_or_default()
+pub fn records_from_bytes(bytes: &[u8]) -> Option<Vec<MemberRecord>> {
+    decode_body(bytes).ok()
 }
 
 /// Key of the pending members in [`Table::Meta`](crate::storage::Table::Meta).
@@ -185,8 +184,8 @@ mod tests {
     fn pending_members_survive_their_bytes_and_damage_gives_none() {
         let records = [MemberRecord::from(&pending("h:1", 3).member)];
         let bytes = records_to_bytes(&records);
-        assert_eq!(records_from_bytes(&bytes), records);
-        assert_eq!(records_from_bytes(&bytes[1..]), []);
+        assert_eq!(records_from_bytes(&bytes).unwrap(), records);
+        assert_eq!(records_from_bytes(&bytes[1..]), None);
     }
 
     #[test]

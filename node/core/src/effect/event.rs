@@ -244,6 +244,13 @@ pub enum Event {
     },
     /// The rebuild is complete: this node's data counts again.
     Rebuilt,
+    /// The node cannot read the current cluster configuration. It must stop with a non-zero exit status.
+    UnreadableConfig {
+        /// The part that is unreadable.
+        reason: String,
+    },
+    /// The node has discarded this undecodable state, which it can compute or learn again.
+    Unreadable(&'static str),
     /// The store failed. The node must stop with a non-zero exit status.
     StoreFailed {
         /// The store's error.

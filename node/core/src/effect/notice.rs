@@ -85,6 +85,8 @@ pub(crate) enum InternalEvent {
     /// The members have refused this node's data directory as outdated. Its completed transfers no
     /// longer count.
     DirectoryRefused,
+    /// The node cannot read the cluster configuration for this reason, and has to stop.
+    UnreadableConfig(String),
     /// A quarantine has begun. All work that relies on this node's records has to stop.
     QuarantineBegan,
     /// The quarantine has moved all outdated records away.

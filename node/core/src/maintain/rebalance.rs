@@ -7,6 +7,7 @@ pub(crate) mod change;
 mod cleanup;
 pub(crate) mod configuration;
 pub(crate) mod define;
+pub(crate) mod finalize;
 mod floors;
 mod leases;
 mod moving;

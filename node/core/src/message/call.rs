@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use quorate_ring::RingEpoch;
+use quorate_ring::{ClusterVersion, RingEpoch};
 use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus, SlowRequest, TopReport};
 
 use crate::message::{
@@ -60,6 +60,10 @@ pub(crate) struct AskTop;
 /// Asks a node to merge these staged ring changes into its own, and to store the result.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreStaged(pub(crate) Bytes);
+
+/// Asks a node to raise the version of its data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct RaiseDirectory(pub(crate) ClusterVersion);
 
 impl Call for ReadRange {
     type Reply = Result<RangePage, PageRefusal>;
@@ -140,6 +144,10 @@ calls! {
 
     Confirm => (), Control,
         |id, _, request| Message::Ring { id, message: RingMessage::Confirm(request) },
+        Message::Ring { message: RingMessage::Confirmed, .. } => ();
+
+    RaiseDirectory => (), Control,
+        |id, _, request| Message::Ring { id, message: RingMessage::RaiseDirectory(request.0) },
         Message::Ring { message: RingMessage::Confirmed, .. } => ();
 
     AskStatus => NodeStatus, Control,

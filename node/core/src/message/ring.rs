@@ -3,7 +3,7 @@
 //! Cluster configurations and staged changes are encoded in their own formats.
 
 use bytes::Bytes;
-use quorate_ring::RingEpoch;
+use quorate_ring::{ClusterVersion, RingEpoch};
 use quorate_wire::JobProgress;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,10 @@ pub enum RingMessage {
     /// Asks the receiver to answer once it has adopted the cluster configuration of this epoch, or
     /// a later one.
     Confirm(Confirm),
-    /// The answer to `Confirm`.
+    /// Asks the receiver to mark its data directory, so that only releases that support this cluster version
+    /// open it. It is sent only after all nodes have reported that they support the version.
+    RaiseDirectory(ClusterVersion),
+    /// The answer to `Confirm` and `RaiseDirectory`.
     Confirmed,
     /// Reports the sender's progress with the current ring change.
     Beat(Progress),

@@ -190,6 +190,10 @@ impl Parts {
                 self.anti_entropy.on_peer_up(&mut shared.cx(), node);
                 self.hints.on_peer_up(&mut shared.cx(), node);
             }
+            InternalEvent::UnreadableConfig(reason) => {
+                self.failed = true;
+                shared.out.event(Event::UnreadableConfig { reason });
+            }
             InternalEvent::DirectoryRefused => {
                 self.rebalance.restart_moves(&shared.cx(), operations);
             }

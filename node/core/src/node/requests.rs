@@ -2,7 +2,7 @@
 //!
 //! Gets, puts and all other requests for data go on in `serve::begin`.
 
-use quorate_wire::{ErrorBody, Request, Response, RingRequest, StagedChange};
+use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
 
 use crate::{
     cluster::access::Right,
@@ -10,6 +10,7 @@ use crate::{
         api::{Output, RequestId},
         event::Event,
     },
+    maintain::rebalance::finalize,
     message::Principal,
     node::parts::Parts,
     runtime::context::{Origin, Shared},
@@ -73,6 +74,10 @@ impl Parts {
             Request::Access(access) => self
                 .rebalance
                 .on_access_request(cx, operations, directory, origin, principal, access),
+            Request::Maintenance(request) if request.action == MaintenanceRequest::Finalize => {
+                finalize::begin(cx, origin, request.timeout_ms);
+                Ok(())
+            }
             Request::Get(_)
             | Request::Put(_)
             | Request::Delete(_)

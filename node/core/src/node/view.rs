@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::State;
-use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
+use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, Partition, Phase, Placement};
 use quorate_wire::{
     BucketInfo, GcBlocker, JobKind, NodeJob, NodeStatus, RingReply, UnderReplicated,
 };
@@ -552,6 +552,8 @@ impl<'a> View<'a> {
             issuer: self.shared.cluster.host_status.issuer.clone(),
             trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
             version: Some(self.shared.cluster.host_status.version().to_owned()),
+            supported_version: Some(ClusterVersion::NEWEST),
+            directory_version: Some(self.parts.rebalance.directory_version),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self
                 .shared

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_ring::{BadRing, ClusterConfig, Ring, Staged};
+use quorate_ring::{BadRing, ClusterConfig, ClusterVersion, Ring, Staged};
 use quorate_wire::QuarantineReason;
 
 use crate::{
     model::transfer_share::TransferShare,
     storage::{
-        Write,
+        Table, Write,
         gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
-        metadata::Format,
+        identity::table::META_INCARNATIONS_KEY,
+        metadata::{Format, verify_checksum},
         quarantine::{self, META_QUARANTINE_KEY},
     },
 };
 
-/// Key of the configuration in force in [`Table::Meta`](crate::storage::Table::Meta).
+/// Key of the configuration in force in [`Table::Meta`].
 pub const META_CONFIG_KEY: &[u8] = b"decree";
 
 pub(crate) const META_ACCEPTOR_KEY: &[u8] = b"decree-vote";
@@ -32,6 +33,24 @@ pub(crate) const META_AGREED_KEY: &[u8] = b"sites-agreed";
 
 /// The key of the scrub's progress.
 pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
+
+/// The key of the data directory's version, a little-endian `u16`. It is absent at version 1.
+pub const META_VERSION_KEY: &[u8] = b"directory-version";
+
+/// The checksummed state that a node can do without, or compute or learn again, with its name in the log.
+const RECOVERABLE: [(&[u8], &str); 8] = [
+    (META_ACCEPTOR_KEY, "the vote on the next configuration"),
+    (META_PULLED_KEY, "the progress of transfers"),
+    (META_SHARE_KEY, "the transfer share"),
+    (META_AGREED_KEY, "the lag of other sites"),
+    (META_SCRUB_KEY, "the progress of the scrub"),
+    (
+        META_INCARNATIONS_KEY,
+        "the table of peers' data directories",
+    ),
+    (super::feed::META_FLOORS_KEY, "the start of the feed logs"),
+    (super::index::META_BUILT_KEY, "the list of built indexes"),
+];
 
 const META_SHARE_KEY: &[u8] = b"transfer-share";
 const SHARE: Format = Format {
@@ -59,11 +78,14 @@ pub struct StoredRing {
     pub(crate) due: Option<Bytes>,
     pub(crate) scrub: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
+    pub(crate) directory_version: ClusterVersion,
+    /// The names of the recoverable state that is corrupt.
+    pub(crate) unreadable: Vec<&'static str>,
 }
 
 impl StoredRing {
     /// Reads the stored state. `get` looks up a key in
-    /// [`Table::Meta`](crate::storage::Table::Meta).
+    /// [`Table::Meta`].
     ///
     /// # Errors
     ///
@@ -81,7 +103,18 @@ impl StoredRing {
         let quarantine = get(META_QUARANTINE_KEY)?;
         let why =
             |bytes| quarantine::unwrap(&bytes).map_or(QuarantineReason::Lossy, |(why, _)| why);
+        let mut unreadable = Vec::new();
+        for (key, name) in RECOVERABLE {
+            if get(key)?.is_some_and(|bytes| verify_checksum(&bytes).is_none()) {
+                unreadable.push(name);
+            }
+        }
         Ok(Self {
+            unreadable,
+            directory_version: match get(META_VERSION_KEY)? {
+                Some(bytes) => parse_version(&bytes).ok_or(BadRing::Damaged)?,
+                None => ClusterVersion::V1,
+            },
             quarantine: quarantine.map(why),
             config: config
                 .map(|bytes| ClusterConfig::from_bytes(&bytes))
@@ -123,6 +156,34 @@ impl StoredRing {
     pub const fn config(&self) -> Option<&ClusterConfig> {
         self.config.as_ref()
     }
+}
+
+/// Returns the write that raises the data directory to `version`; `None` for version 1, which needs none.
+///
+/// Before it commits this write, the store marks the directory so that older releases do not open it.
+#[must_use]
+pub fn store_directory_version(version: ClusterVersion) -> Option<Write> {
+    let value = Bytes::copy_from_slice(&version.get().to_le_bytes());
+    (version > ClusterVersion::V1).then(|| Write::meta(META_VERSION_KEY, value))
+}
+
+/// Returns the version in a write from [`store_directory_version`]; `None` for any other write.
+#[must_use]
+pub fn directory_version_in(write: &Write) -> Option<ClusterVersion> {
+    match write {
+        Write::Put {
+            table: Table::Meta,
+            key,
+            value,
+        } if key == META_VERSION_KEY => parse_version(value),
+        Write::Put { .. } | Write::Delete { .. } => None,
+    }
+}
+
+fn parse_version(bytes: &[u8]) -> Option<ClusterVersion> {
+    Some(ClusterVersion::new(u16::from_le_bytes(
+        bytes.try_into().ok()?,
+    )))
 }
 
 pub(crate) fn store_transfer_share(share: TransferShare) -> Write {

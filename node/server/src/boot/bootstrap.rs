@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::pending::Welcome,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
-    storage::{Table, Write},
+    storage::{Table, Write, store_directory_version},
 };
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
 use quorate_store::{Engine as _, FjallEngine, Persist};
@@ -179,6 +179,7 @@ fn adopt_welcome(
     writes.push(meta_write(META_MEMBERS_KEY, welcome.members));
     if cluster_config.epoch != bootstrap.founding.epoch() {
         writes.push(meta_write(META_CONFIG_KEY, welcome.config));
+        writes.extend(store_directory_version(cluster_config.version));
     }
     engine
         .commit(&writes, Persist::Now)

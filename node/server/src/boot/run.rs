@@ -318,9 +318,8 @@ async fn run_node(
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || flushed?.err().map(|error| error.to_string());
-    if let Some(reason) = host.store_failure().or_else(flush_failure) {
-        let error = ServeError::store(&config.data_dir, &reason);
+    let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
+    if let Some(error) = host.take_failure().or_else(flush_failure) {
         tracing::error!("{error}");
         return Err(error);
     }

@@ -56,6 +56,12 @@ pub enum ServeError {
         /// The error.
         source: io::Error,
     },
+    /// The other members use a configuration that this node cannot decode.
+    #[error(
+        "this node has stopped because it cannot read the current cluster configuration ({0}), and would \
+         miss changes of buckets and access. Its data is intact. Install the release that the other nodes run"
+    )]
+    UnreadableConfig(String),
     /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -209,6 +215,7 @@ impl ServeError {
             | Self::Identity { .. }
             | Self::NoData { .. }
             | Self::NotJoined { .. }
+            | Self::UnreadableConfig(_)
             | Self::Store { .. }
             | Self::Bind { .. }
             | Self::FewFiles { .. }

@@ -23,6 +23,12 @@ impl Host {
         let received_bytes = node.view().received_bytes();
         let site_lags = node.view().site_lags();
         let gc_blocker = node.view().gc_blocker();
+        let mut peers = config
+            .ring
+            .members()
+            .iter()
+            .filter_map(|member| inner.links.get(&member.id));
+        let are_peers_upgraded = peers.all(|link| link.is_peer_upgraded());
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
@@ -32,6 +38,7 @@ impl Host {
         drop(inner);
         self.metrics.cluster.update_gauges(&ClusterState {
             config: &config,
+            are_peers_upgraded,
             me: NodeId::of_name(&self.name),
             placements: &placements,
             site_lags: &site_lags,

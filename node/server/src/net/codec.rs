@@ -80,8 +80,11 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
 /// Decodes a peer's frame. If it is invalid, counts it in the metrics and returns no message.
 pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
     batch::decode_frame(frame).unwrap_or_else(|error| {
-        metrics.undecodable.inc();
-        tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
+        let count = metrics.undecodable.inc() + 1;
+        // A peer may send thousands a second.
+        if count.is_power_of_two() {
+            tracing::warn!(kind = frame.kind, %error, count, "dropped an undecodable message from a peer");
+        }
         Vec::new()
     })
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use quorate_ring::MAIN_SITE;
+use quorate_ring::{ClusterVersion, MAIN_SITE};
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
@@ -58,6 +58,10 @@ pub(crate) enum HandshakeError {
     Decode(#[from] DecodeError),
     #[error("{0}")]
     Disagree(#[from] HelloError),
+    #[error(
+        "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node"
+    )]
+    OlderRelease(String, ClusterVersion),
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer refused the connection: {0}")]
@@ -188,7 +192,7 @@ impl Frames {
     }
 
     /// Answers the hello of the connecting side, and returns that hello. If the two sides are
-    /// incompatible, tells the other side why.
+    /// incompatible, tells the other side why. The other side must support the cluster version `oldest`.
     pub(crate) async fn receive_hello(
         &mut self,
         send: &mut SendStream,
@@ -196,13 +200,20 @@ impl Frames {
         name: &str,
         site: &str,
         ring_epoch: u64,
+        oldest: ClusterVersion,
     ) -> Result<Hello, HandshakeError> {
         let frame = self.receive_one().await?;
         if frame.kind != kind::HELLO {
             return Err(HandshakeError::NoHello);
         }
         let hello: Hello = decode_body(&frame.body)?;
-        match hello.agree(cluster) {
+        let agreed = match hello.agree(cluster) {
+            Ok(proto) if proto < oldest.get() => {
+                Err(HandshakeError::OlderRelease(hello.name.clone(), oldest))
+            }
+            agreed => agreed.map_err(HandshakeError::from),
+        };
+        match agreed {
             Ok(proto) => {
                 let mut reply = HelloReply::new(proto, cluster, name, ring_epoch);
                 if site != MAIN_SITE {
@@ -221,7 +232,7 @@ impl Frames {
                 // Wait until the peer has read the error. Closing the connection earlier would discard it.
                 let _ = send.finish();
                 let _ = send.stopped().await;
-                Err(error.into())
+                Err(error)
             }
         }
     }

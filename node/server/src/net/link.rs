@@ -26,7 +26,7 @@ use quorate_client::{
     transport::{ConnectFailure, close, connect},
 };
 use quorate_core::message::{Class, Message, batch, wire};
-use quorate_ring::Member;
+use quorate_ring::{ClusterVersion, Member};
 use quorate_wire::Hello;
 use tokio::{
     sync::{Notify, Semaphore},
@@ -70,7 +70,9 @@ pub(crate) struct Link {
     name: String,
     address: String,
     config: Mutex<quinn::ClientConfig>,
-    hello: Hello,
+    hello: Mutex<Hello>,
+    /// The newest cluster version that the peer supported when it last connected to this node.
+    peer_version: Mutex<Option<ClusterVersion>>,
     cluster: u128,
     control: SendQueue,
     data: SendQueue,
@@ -125,7 +127,8 @@ impl Link {
             name,
             address,
             config: Mutex::new(config),
-            hello,
+            hello: Mutex::new(hello),
+            peer_version: Mutex::default(),
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
             data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
@@ -442,6 +445,24 @@ impl Link {
         }
     }
 
+    /// Makes future handshakes fail unless the peer supports this cluster version.
+    pub(crate) fn require_version(&self, version: ClusterVersion) {
+        self.hello
+            .lock()
+            .expect("a panic ends the process")
+            .proto_min = version.get();
+    }
+
+    pub(crate) fn set_peer_version(&self, version: ClusterVersion) {
+        *self.peer_version.lock().expect("a panic ends the process") = Some(version);
+    }
+
+    /// True if the peer is known to support the cluster version of this release, and is not unreachable.
+    pub(crate) fn is_peer_upgraded(&self) -> bool {
+        let version = *self.peer_version.lock().expect("a panic ends the process");
+        version >= Some(ClusterVersion::NEWEST) && self.last_connect_error().is_none()
+    }
+
     async fn dial(
         &self,
         endpoint: &Endpoint,
@@ -450,8 +471,9 @@ impl Link {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = Frames::new(recv);
+            let hello = self.hello.lock().expect("a panic ends the process").clone();
             frames
-                .send_hello(&mut send, &self.hello, self.cluster)
+                .send_hello(&mut send, &hello, self.cluster)
                 .await
                 .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))

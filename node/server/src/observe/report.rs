@@ -122,6 +122,8 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::RingForced { note } => {
             tracing::error!(note, "the ring was changed without a majority");
         }
+        Event::UnreadableConfig { reason } => tracing::debug!(reason, "unreadable configuration"),
+        Event::Unreadable(state) => tracing::warn!(state, "discarded state that cannot be decoded"),
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),
         Event::Reached(_) => {}

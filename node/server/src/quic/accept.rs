@@ -14,7 +14,7 @@ use quorate_client::{
     transport::{self, close},
 };
 use quorate_core::message::Principal;
-use quorate_ring::NodeId;
+use quorate_ring::{ClusterVersion, NodeId};
 use quorate_wire::{FrameReader, Hello, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -164,6 +164,9 @@ impl QuicAcceptor {
                 tracing::debug!(%address, %why, "connection lost");
             }
             Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::Handshake(why @ HandshakeError::OlderRelease(..))) => {
+                tracing::warn!(%address, %why, "rejected a node of an older release");
+            }
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(refusal) => {
                 audit::log_refusal(
@@ -234,6 +237,7 @@ impl QuicAcceptor {
     async fn accept_hello(
         &self,
         connection: &Connection,
+        oldest: ClusterVersion,
     ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
         let host = &self.host;
         let greeted = async {
@@ -241,7 +245,14 @@ impl QuicAcceptor {
             let mut frames = Frames::new(recv);
             let epoch = host.ring_epoch();
             let hello = frames
-                .receive_hello(&mut send, host.cluster, &host.name, &host.site, epoch)
+                .receive_hello(
+                    &mut send,
+                    host.cluster,
+                    &host.name,
+                    &host.site,
+                    epoch,
+                    oldest,
+                )
                 .await?;
             Ok((hello, (send, frames)))
         };
@@ -264,7 +275,9 @@ impl QuicAcceptor {
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&user.principal.name);
-        let (hello, (send, control)) = self.accept_hello(connection).await?;
+        let (hello, (send, control)) = self
+            .accept_hello(connection, self.host.config().version)
+            .await?;
         if hello.joins {
             let answer = join::on_join_request(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
@@ -284,6 +297,11 @@ impl QuicAcceptor {
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
+        let supported = ClusterVersion::new(hello.proto_max);
+        link.set_peer_version(supported);
+        // The peer may have connected just before the cluster version rose. Its heartbeats prompt the check.
+        let is_outdated =
+            || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
         link.reconnect_now();
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
@@ -299,6 +317,10 @@ impl QuicAcceptor {
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
+                    Ok(_) if is_outdated() => {
+                        connection.close(quic_close_code(close::HELLO), b"the cluster version has risen");
+                        break;
+                    }
                     Ok(datagram) => self.on_datagram(id, datagram),
                     Err(_) => break,
                 },
@@ -360,7 +382,7 @@ impl QuicAcceptor {
                 self.host.metrics.count_refused(Limit::Connections);
                 connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
-        let (_, (send, frames)) = self.accept_hello(connection).await?;
+        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self

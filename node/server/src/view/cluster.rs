@@ -8,7 +8,7 @@ use std::{
 use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
     BucketInfo, ClusterStatus, GcBlocker, IndexBuild, NodeJob, NodeState, NodeStatus, PairStatus,
-    RepairReport, SiteLag,
+    RepairReport, SiteLag, upgrade::UpgradeState,
 };
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
@@ -20,6 +20,11 @@ use super::text::rfc3339;
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
+    /// The version of the formats that the nodes use. `quorate cluster finalize` raises it.
+    cluster_version: u16,
+    upgrade: UpgradeState,
+    /// The nodes that run an older release or have not responded, until the upgrade is finalized.
+    upgrade_blocked_by: Vec<&'a str>,
     nodes: Vec<NodeView<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sites: Vec<SiteView<'a>>,
@@ -66,6 +71,9 @@ impl<'a> StatusView<'a> {
                     .map_or(&[], |short| &short.buckets),
                 gc_blockers: gc_blockers(&status.nodes),
             },
+            cluster_version: status.cluster_version.get(),
+            upgrade: status.upgrade(),
+            upgrade_blocked_by: status.upgrade_blockers().map(|node| &*node.name).collect(),
             nodes: status.nodes.iter().map(NodeView::new).collect(),
             sites: SiteView::all(&status.nodes),
         }

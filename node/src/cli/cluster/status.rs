@@ -12,7 +12,7 @@ use quorate_server::view::{
 };
 use quorate_wire::{ClusterStatus, GcBlocker, NodeState, NodeStatus, SiteLag};
 
-use super::rotation::unfinished_step;
+use super::{finalize, rotation::unfinished_step};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -72,6 +72,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         Right("CORRUPT"),
         Right("BEHIND"),
         Right("UPTIME"),
+        Left("RELEASE"),
     ];
     let rows = nodes.iter().map(|node| {
         // Formats a figure that only the node itself can report, or "-" if the node has not answered.
@@ -95,6 +96,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
             own(node.corrupt.to_string()),
             own(node.behind_keys.to_string()),
             own(duration(node.uptime_seconds)),
+            own(node.version.clone().unwrap_or_default()),
         ]
     });
     table(columns, rows)
@@ -202,6 +204,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     }
     let remarks = remarks.chain(failures).chain(stuck(nodes));
     let remarks = remarks.chain(unfinished_step(nodes));
+    let remarks = remarks.chain(finalize::remark(status));
     let remarks = remarks.chain(gc_blockers(nodes).into_iter().map(|blocker| {
         let GcBlocker { node, reason, .. } = blocker;
         let time = duration(blocker.seconds);

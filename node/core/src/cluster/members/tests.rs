@@ -54,7 +54,7 @@ fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
             Output::Send {
                 message: Message::Members { members, .. },
                 ..
-            } => told.push(records_from_bytes(&members)),
+            } => told.push(records_from_bytes(&members).unwrap()),
             _ => {}
         }
     }
@@ -106,7 +106,7 @@ fn a_pending_member_is_announced_to_all_others() {
     assert!(cluster.config.member(node(9)).is_none(), "it owns nothing");
     let (_, told) = effects(out);
     assert_eq!(told.len(), 3);
-    assert_eq!(records_from_bytes(&welcome.members)[0].name, "n9");
+    assert_eq!(records_from_bytes(&welcome.members).unwrap()[0].name, "n9");
 }
 
 #[test]

@@ -20,6 +20,7 @@ use crate::{
         rebalance::{
             change::RingChange,
             define::{DefineOp, Definition, Outcome},
+            finalize,
             floors::catalogue_for_epoch,
             voting::VotersUp,
         },
@@ -98,6 +99,7 @@ impl RingChange {
                     plan_confirmed_stop(cx, &bucket.name, *epoch)
                 }
                 Definition::Access(change) => self.plan_access_change(cx, directory, change),
+                Definition::Version { raised } => finalize::plan(cx, raised),
             };
             let Some(op) = operations.get::<DefineOp>(key) else {
                 return;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Staged};
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, RingEpoch, Staged};
 use quorate_wire::{RingRequest, Timed};
 
 use super::leases::Leases;
@@ -58,6 +58,8 @@ pub(super) struct WaitingRequest {
 /// Everything that a node keeps about changes of the configuration.
 #[derive(Debug)]
 pub(crate) struct RingChange {
+    /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
+    pub(crate) directory_version: ClusterVersion,
     /// `None` if the stored Paxos state is damaged: then this node does not vote on the next epoch.
     pub(super) acceptor: Option<Acceptor>,
     pub(super) accepted_since: Option<Instant>,
@@ -124,6 +126,7 @@ impl RingChange {
         let is_clean = !identity.rebuilding && (was_cleaned || config.old.is_none());
         Self {
             acceptor,
+            directory_version: stored.directory_version.max(config.version),
             accepted_since: Some(now),
             proposing: None,
             forced_by: None,

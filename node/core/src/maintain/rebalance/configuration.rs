@@ -18,6 +18,7 @@ use crate::{
     cluster::is_ring_member,
     effect::{
         event::{Event, Mark},
+        notice::InternalEvent,
         outbox::Continuation,
     },
     maintain::{
@@ -37,7 +38,10 @@ use crate::{
     },
     runtime::{context::Cx, operation::Operations},
     serve::peers::resend_after_stale_epoch,
-    storage::{RecordKey, Write, ring::META_CONFIG_KEY},
+    storage::{
+        RecordKey, Write,
+        ring::{META_CONFIG_KEY, store_directory_version},
+    },
 };
 
 /// Returns the id of a read whose sender may not know that its bucket is dropped. A node that has missed a
@@ -58,6 +62,19 @@ fn stale_read_of_dropped(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
         return None;
     };
     (*epoch < cx.cluster.config.epoch && cx.cluster.catalogue.is_dropped(bucket)).then_some(*id)
+}
+
+/// Decodes a configuration that the members have chosen. If that fails, the node stops.
+pub(super) fn decode_chosen(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
+    ClusterConfig::from_bytes(bytes)
+        .map_err(|error| stop_serving(cx, &error))
+        .ok()
+}
+
+/// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
+fn stop_serving(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
+    cx.out
+        .emit_urgent(InternalEvent::UnreadableConfig(error.to_string()));
 }
 
 impl RingChange {
@@ -90,6 +107,7 @@ impl RingChange {
             }
             // No check is needed: `admits` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
+            RingMessage::RaiseDirectory(version) => self.raise_directory(cx, from, id, version),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => {
                 // A report with an id is a poll. The first report of an epoch is answered anyway.
@@ -101,7 +119,8 @@ impl RingChange {
             RingMessage::Staged(bytes) => self.merge_staged(cx, from, id, &bytes),
             RingMessage::StagedIs(_) | RingMessage::Confirmed => {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
-                // The last confirmation of a load is followed by another change.
+                // The last confirmation of a load or of an upgrade is followed by another change.
+                operations.register_spawned(cx);
                 self.propose_waiting_change(cx, operations, directory);
             }
         }
@@ -232,7 +251,7 @@ impl RingChange {
         id: RpcId,
         bytes: &Bytes,
     ) {
-        let Ok(config) = ClusterConfig::from_bytes(bytes) else {
+        let Some(config) = decode_chosen(cx, bytes) else {
             return;
         };
         let theirs = config.epoch;
@@ -251,7 +270,7 @@ impl RingChange {
     }
 
     pub(crate) fn learn_encoded_config(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
-        if let Ok(config) = ClusterConfig::from_bytes(bytes) {
+        if let Some(config) = decode_chosen(cx, bytes) {
             Self::learn_config(cx, directory, Arc::new(config));
         }
     }
@@ -282,11 +301,17 @@ impl RingChange {
             cx.out.event(Event::RingFork { epoch });
             return;
         }
+        if let Err(error) = cx.cluster.check_readable(&config) {
+            return stop_serving(cx, &error);
+        }
         // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
             cx.cluster.known_members_write(&config),
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
+        if config.version > ours.version {
+            writes.extend(store_directory_version(config.version));
+        }
         writes.extend(mark_away_if_leaving(cx, &config));
         writes.extend(directory.prepare_declared_loss(cx, &config));
         cx.out.persist(writes, Continuation::Adopt(config));
@@ -301,6 +326,7 @@ impl RingChange {
             phase: config.phase,
             hash: config.hash(),
         });
+        self.directory_version = self.directory_version.max(config.version);
         self.fenced.clear();
         // These peers' writes began under the old ring: do not acknowledge those whose key moves.
         for waiting in cx.replica.unacked_peer_writes() {
@@ -328,6 +354,7 @@ impl RingChange {
                 // A revocation or a load must not undo the staged removal of a stolen or dead node.
                 Phase::Moving | Phase::Switched
                     if *config == before.with_access(config.access.clone())
+                        || *config == before.with_version(config.version)
                         || *config
                             == before.defining(config.buckets.clone(), before.note.clone()) =>
                 {

@@ -17,8 +17,8 @@ use std::{collections::BTreeSet, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::{
-    AccessChange, AccessReply, BucketChange, BucketInfo, ErrorBody, ErrorCode, Response,
-    bulk_load::LoadChange,
+    AccessChange, AccessReply, BucketChange, BucketInfo, ErrorBody, ErrorCode, MaintenanceReply,
+    Response, bulk_load::LoadChange,
 };
 
 use crate::{
@@ -44,6 +44,10 @@ pub(crate) enum Definition {
         change: BucketChange,
     },
     Access(AccessChange),
+    /// Raises the cluster version, now that these nodes have raised their data directories.
+    Version {
+        raised: BTreeSet<NodeId>,
+    },
     /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
     Stopped {
         bucket: Box<BucketInfo>,
@@ -65,7 +69,7 @@ impl Definition {
                 change: BucketChange::Create(_),
                 ..
             } => return cx.cluster.config.is_changing_placements(),
-            Self::Access(_) => return false,
+            Self::Access(_) | Self::Version { .. } => return false,
             Self::Bucket { .. } | Self::Stopped { .. } => return true,
         };
         match step {
@@ -81,6 +85,7 @@ impl Definition {
 pub(crate) enum Outcome {
     Bucket(Box<BucketInfo>),
     Access,
+    Version,
 }
 
 #[derive(Debug)]
@@ -230,7 +235,10 @@ impl DefineOp {
                     unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
                 }))
             }
-            Outcome::Bucket(_) | Outcome::Access => return self.wait(),
+            Outcome::Version if is_confirmed => {
+                Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
+            }
+            Outcome::Bucket(_) | Outcome::Access | Outcome::Version => return self.wait(),
         };
         cx.finish(self.origin, response)
     }
@@ -242,6 +250,7 @@ impl DefineOp {
                 (format!("bucket {:?}", bucket.name), "bucket show")
             }
             Definition::Access(_) => ("access".to_owned(), "access list"),
+            Definition::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
         };
         let needs_stable = self.definition.needs_stable_ring(cx);
         // For the owner of a load, `conflict` means that it has lost the load.

@@ -251,7 +251,9 @@ impl RingChange {
 
     pub(crate) fn merge_staged(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
         let Ok(theirs) = Staged::from_bytes(bytes) else {
-            return;
+            return cx
+                .out
+                .event(Event::Unreadable("a peer's staged ring changes"));
         };
         let changed = self.staged.merge(&theirs);
         if id != RpcId(0) {
@@ -411,6 +413,7 @@ impl RingChange {
             && let Ok(accepted) = ClusterConfig::from_bytes(value)
         {
             config.access = accepted.access;
+            config.version = config.version.max(accepted.version);
         }
         cx.out.event(Event::RingForced {
             note: config.note.clone(),

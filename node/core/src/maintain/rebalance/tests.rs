@@ -7,6 +7,7 @@
 
 mod buckets;
 mod moving;
+mod versions;
 mod voting;
 
 use quorate_ring::{Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, Staged, Voter};

@@ -21,6 +21,7 @@ use crate::{
         lifecycle::directory::Directory,
         rebalance::{
             change::{Proposing, RingChange},
+            configuration::decode_chosen,
             paxos::{Proposer, ProposerStep},
         },
     },
@@ -215,7 +216,11 @@ impl RingChange {
         }
         self.yield_to(cx, from);
         let config = ClusterConfig::from_bytes(&value);
-        let follows = config.is_ok_and(|config| {
+        // A chosen configuration that is unreadable would stop every node.
+        let config = config
+            .ok()
+            .filter(|config| cx.cluster.check_readable(config).is_ok());
+        let follows = config.is_some_and(|config| {
             config.epoch == epoch && config.previous == cx.cluster.config.hash()
         });
         if !follows {
@@ -256,7 +261,7 @@ impl RingChange {
                 proposing.again = cx.now.mono + pause;
             }
             ProposerStep::Chosen(value) => {
-                if let Ok(config) = ClusterConfig::from_bytes(&value) {
+                if let Some(config) = decode_chosen(cx, &value) {
                     broadcast_decision(cx, &config);
                     Self::learn_config(cx, directory, Arc::new(config));
                 }

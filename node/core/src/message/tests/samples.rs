@@ -708,6 +708,7 @@ fn ring() -> Vec<Message> {
         RingMessage::Want,
         RingMessage::Confirm(Confirm { epoch }),
         RingMessage::Confirmed,
+        RingMessage::RaiseDirectory(quorate_ring::ClusterVersion::V2),
         RingMessage::Beat(progress),
         RingMessage::Staged(VALUE),
         RingMessage::StagedIs(9),

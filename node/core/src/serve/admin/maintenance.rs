@@ -95,6 +95,7 @@ pub(crate) fn begin(
                 Some(MaintenanceReply::Drain)
             });
         }
+        MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
             survey(cx, origin, nodes, &AskTop, soon, activity::report_top);

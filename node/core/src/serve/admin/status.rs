@@ -74,6 +74,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         node.hints_owed = for_it.map(|(_, count)| count).sum();
     }
     let reply = ClusterStatus {
+        cluster_version: cx.cluster.version(),
         cluster_name: cx.cluster.name.clone(),
         cluster_id: format!("{:032x}", cx.cluster.id),
         epoch: cx.cluster.ring.epoch().get(),

@@ -150,6 +150,15 @@ export function notices(view) {
     const until = "until that finishes, it is excluded from read quorums";
     return ["warn", `${name} lost data and is being rebuilt; ${until}.`];
   });
+  const { upgrade, upgrade_blocked_by: blockers } = view.status;
+  if (upgrade === "blocked") {
+    const names = abridged(blockers, NAMES_MAX);
+    found.push(["info", `The upgrade can be finalized once these nodes run the new release: ${names}.`]);
+  } else if (upgrade === "ready") {
+    found.push(["info", "All nodes run the new release. To finalize the upgrade:", "quorate cluster finalize"]);
+  } else if (upgrade === "interrupted") {
+    found.push(["warn", "Finalizing the upgrade was interrupted. Repeat it:", "quorate cluster finalize"]);
+  }
   if (cluster.under_replicated.length) {
     const what = `Under-replicated buckets: ${cluster.under_replicated.join(", ")}.`;
     const why = `The ring has ${plural(view.ring.nodes.length, "node")}, too few for their replicas.`;

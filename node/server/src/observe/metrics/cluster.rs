@@ -17,7 +17,7 @@ use prometheus_client::{
 };
 use quorate_client::tls::Expiry;
 use quorate_core::message::{anti_entropy::PairReport, ring::Progress};
-use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
 use super::family::{Label, register_family, single};
@@ -28,6 +28,8 @@ type NameLabel = [(&'static str, String); 1];
 /// The metrics of the node's role in its cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
+    version: Gauge,
+    upgrade_ready: Gauge,
     owned: Family<Label, Gauge>,
     transfers: Gauge,
     transfer_bytes: Counter,
@@ -49,6 +51,8 @@ pub(crate) struct ClusterMetrics {
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
+    /// True if all other members are reachable, and support the cluster version of this release.
+    pub(crate) are_peers_upgraded: bool,
     /// The placements that buckets use.
     pub(crate) placements: &'a [Placement],
     pub(crate) site_lags: &'a [SiteLag],
@@ -121,6 +125,12 @@ impl ClusterMetrics {
             gc_blocked.clone(),
         );
         Self {
+            version: single(registry, "cluster_version", "The cluster version in force"),
+            upgrade_ready: single(
+                registry,
+                "upgrade_ready",
+                "1 while an upgrade can be finalized",
+            ),
             gc_blocked,
             owned: register_family(
                 registry,
@@ -181,6 +191,9 @@ impl ClusterMetrics {
             }
         }
         drop(counted);
+        self.version.set(now.config.version.get().into());
+        let is_ready = now.are_peers_upgraded && now.config.version < ClusterVersion::NEWEST;
+        self.upgrade_ready.set(is_ready.into());
         let (rebuilding, left) = now.rebuilding;
         self.rebuilding.set(i64::from(rebuilding));
         self.rebuild_left
@@ -336,6 +349,7 @@ mod tests {
         let cluster = ClusterMetrics::new(&mut registry);
         let config = ClusterConfig::founding(ring(&["n1"], 64));
         let mut now = ClusterState {
+            are_peers_upgraded: true,
             config: &config,
             me: NodeId::of_name("n1"),
             placements: &[Placement::new(3)],

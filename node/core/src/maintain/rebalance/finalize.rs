@@ -1,0 +1,190 @@
+//! Finalizes a rolling upgrade, which raises the cluster version.
+//!
+//! 1. Every node reports its release. The request fails without any change if one is older or silent.
+//! 2. Every node durably raises the version of its data directory, which older releases then reject.
+//! 3. The members agree on a configuration with the new version (`define`). That opens the gates.
+//!
+//! A node could be rolled back just after step 1, so only step 2 proves that no older release will see a new
+//! format. Every step is idempotent, so repeating the request through any node completes an interrupted one.
+
+use std::collections::BTreeSet;
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
+
+use crate::{
+    effect::outbox::Continuation,
+    maintain::rebalance::{
+        change::RingChange,
+        define::{DefineOp, Definition, Outcome, serving_nodes},
+    },
+    message::{
+        Message, RpcId,
+        call::{AskStatus, RaiseDirectory},
+        ring::RingMessage,
+    },
+    runtime::{
+        context::{Cx, Origin},
+        gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::Resend,
+    },
+    serve::admin::status::has_left,
+    storage::ring::store_directory_version,
+};
+
+const REPEAT: &str =
+    "Do not roll any node back. Repeat `quorate cluster finalize` when all nodes are up";
+
+/// Steps 1 and 2 of one request.
+#[derive(Debug)]
+struct FinalizeOp {
+    origin: Origin,
+    deadline: Instant,
+    releases: Gather<AskStatus>,
+    raised: Gather<RaiseDirectory>,
+}
+
+/// Starts to finalize the upgrade, or responds at once if that is done.
+pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
+    if cx.cluster.version() == ClusterVersion::NEWEST {
+        let reply = MaintenanceReply::Finalize(cx.cluster.version());
+        return cx.reply(origin, Response::Maintenance(reply));
+    }
+    let handle = cx.out.new_handle();
+    let mut op = FinalizeOp {
+        origin,
+        deadline: cx.cluster.deadline(timeout_ms),
+        releases: Gather::new(handle),
+        raised: Gather::secondary(handle),
+    };
+    op.releases.ask_all(cx, required_nodes(cx), &AskStatus);
+    op.releases
+        .set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
+    cx.spawn(handle, op);
+}
+
+/// Returns the nodes that must take part. A node that has left the ring may have been switched off for good.
+fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    let mut nodes = serving_nodes(cx);
+    nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
+    nodes
+}
+
+/// Returns the configuration of step 3, unless a node has joined that is not among those `raised`.
+pub(super) fn plan(
+    cx: &Cx<'_>,
+    raised: &BTreeSet<NodeId>,
+) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+    let missing = cx
+        .cluster
+        .names(required_nodes(cx).difference(raised).copied());
+    if !missing.is_empty() {
+        let message = format!(
+            "finalizing has begun, but {} joined meanwhile. {REPEAT}",
+            missing.join(", ")
+        );
+        return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
+    }
+    let config = cx.cluster.config.with_version(ClusterVersion::NEWEST);
+    Ok((config, Outcome::Version))
+}
+
+impl RingChange {
+    /// Raises the version of this node's data directory, and confirms once that is durable.
+    pub(super) fn raise_directory(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        version: ClusterVersion,
+    ) {
+        if version > ClusterVersion::NEWEST {
+            return;
+        }
+        self.directory_version = self.directory_version.max(version);
+        let message = RingMessage::Confirmed;
+        let confirm = Continuation::Send(from, Box::new(Message::Ring { id, message }));
+        let writes = store_directory_version(self.directory_version);
+        cx.out.persist(writes.into_iter().collect(), confirm);
+    }
+}
+
+impl FinalizeOp {
+    fn check_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if cx.now.mono < self.deadline && self.releases.pending().any(|node| cx.cluster.is_up(node))
+        {
+            return self.wait();
+        }
+        if let Err(error) = check_releases(self.releases.answers().map(|(_, status)| status)) {
+            return cx.fail(self.origin, error);
+        }
+        if !self.releases.is_complete() {
+            let message = format!(
+                "cannot finalize the upgrade: no response from {}; nothing was changed. Start every node \
+                 with the new release, or remove those that are lost (quorate ring stage remove NODE --dead)",
+                cx.cluster.names(self.releases.pending()).join(", ")
+            );
+            return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        self.raised.ask_all(
+            cx,
+            self.releases.asked(),
+            &RaiseDirectory(ClusterVersion::NEWEST),
+        );
+        self.wait()
+    }
+
+    fn check_directories(&self, cx: &mut Cx<'_>) -> Flow {
+        if self.raised.is_complete() {
+            let handle = cx.out.new_handle();
+            let raised = self.raised.asked().collect();
+            let op = DefineOp::new(
+                handle,
+                self.origin,
+                Definition::Version { raised },
+                self.deadline,
+            );
+            cx.spawn(handle, op);
+            return Flow::Over;
+        }
+        if cx.now.mono < self.deadline {
+            return self.wait();
+        }
+        let silent = cx.cluster.names(self.raised.pending()).join(", ");
+        let message = format!("finalizing has begun, but was not confirmed by {silent}. {REPEAT}");
+        cx.fail(
+            self.origin,
+            ErrorBody::new(ErrorCode::UnknownOutcome, message),
+        )
+    }
+}
+
+impl Operation for FinalizeOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        let is_raising = self.releases.is_complete();
+        match input {
+            Input::Reply(reply) if is_raising => self.raised.record_reply(cx, reply),
+            Input::Reply(reply) => self.releases.record_reply(cx, reply),
+            Input::Timeout => {
+                if self.releases.back_off_if_due(cx) {
+                    self.releases.resend(cx);
+                    self.raised.resend(cx);
+                }
+            }
+            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {
+                return self.wait();
+            }
+        }
+        if is_raising {
+            self.check_directories(cx)
+        } else {
+            self.check_releases(cx)
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        self.releases.wait(self.deadline)
+    }
+}

@@ -1,0 +1,63 @@
+//! The cluster version of a new cluster, and state that a node cannot read.
+
+use bytes::Bytes;
+use quorate_ring::{ClusterConfig, ClusterVersion};
+
+use crate::{
+    effect::event::Event,
+    message::{Message, RpcId, ring::RingMessage},
+    node::fixture::Fixture,
+    storage::{META_VERSION_KEY, Table, Write, ring::META_SCRUB_KEY},
+};
+
+#[test]
+fn a_new_cluster_is_at_the_newest_version_when_it_is_ready() {
+    let fixture = Fixture::new(3);
+    assert_eq!(fixture.config().version, ClusterVersion::NEWEST);
+    assert!(fixture.read(Table::Meta, META_VERSION_KEY).is_some());
+}
+
+#[test]
+fn a_node_stops_serving_if_any_part_of_the_configuration_is_unreadable() {
+    let changes: [fn(&ClusterConfig) -> ClusterConfig; 3] = [
+        |config| config.with_access(vec![0xc1]),
+        |config| config.defining(vec![0xc1], String::new()),
+        |config| config.with_version(ClusterVersion::new(ClusterVersion::NEWEST.get() + 1)),
+    ];
+    for change in changes {
+        let mut fixture = Fixture::new(3);
+        let before = fixture.config();
+        let message = RingMessage::ClusterConfig(change(&before).to_bytes().into());
+        fixture.hear(
+            2,
+            Message::Ring {
+                id: RpcId(0),
+                message,
+            },
+        );
+        assert!(matches!(
+            fixture.events.last(),
+            Some(Event::UnreadableConfig { .. })
+        ));
+        assert!(!fixture.node.view().is_ready());
+        let get = fixture.get("key", 1);
+        assert_eq!(fixture.reply(get), None);
+        fixture.restart();
+        assert_eq!(fixture.config(), before);
+    }
+}
+
+#[test]
+fn corrupt_state_that_can_be_recomputed_is_reported() {
+    let mut fixture = Fixture::new(3);
+    fixture.write(vec![Write::meta(
+        META_SCRUB_KEY,
+        Bytes::from_static(b"corrupt"),
+    )]);
+    fixture.restart();
+    assert!(
+        fixture
+            .events
+            .contains(&Event::Unreadable("the progress of the scrub"))
+    );
+}

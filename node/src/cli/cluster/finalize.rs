@@ -1,0 +1,55 @@
+//! `quorate cluster finalize`: completes a rolling upgrade.
+
+use quorate_client::Client;
+use quorate_wire::{
+    ClusterStatus, ErrorCode,
+    upgrade::{UpgradeState, check_releases},
+};
+use serde_json::json;
+
+use crate::cli::{failure::Failure, terminal::output::Out};
+
+/// Finalizes the upgrade. `is_confirmed` is needed only while a rollback is still possible.
+pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> Result<(), Failure> {
+    let status = client.admin().status().await?;
+    // The cluster checks this too, but a node of the older release would not understand the request.
+    check_releases(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;
+    if !is_confirmed
+        && matches!(
+            status.upgrade(),
+            UpgradeState::Blocked | UpgradeState::Ready
+        )
+    {
+        return Err(Failure::new(
+            ErrorCode::InvalidArgument,
+            "after finalizing, no node can be rolled back to the previous release; add --yes to confirm",
+        ));
+    }
+    let version = client.admin().finalize_upgrade().await?;
+    out.answer(json!({ "cluster_version": version }), || {
+        vec![format!(
+            "the upgrade is finalized; the cluster is at version {version}"
+        )]
+    })
+}
+
+/// Returns the remark of `cluster status` about an unfinished upgrade.
+pub(super) fn remark(status: &ClusterStatus) -> Option<String> {
+    let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
+    let next = match status.upgrade() {
+        UpgradeState::Finalized => return None,
+        UpgradeState::Blocked => format!(
+            "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
+            blockers.join(", ")
+        ),
+        UpgradeState::Ready => "the upgrade can be finalized: quorate cluster finalize".to_owned(),
+        UpgradeState::Interrupted => {
+            "finalizing was interrupted. Do not roll back; repeat it: quorate cluster finalize"
+                .to_owned()
+        }
+    };
+    Some(format!(
+        "the cluster is at version {}; {next}",
+        status.cluster_version
+    ))
+}

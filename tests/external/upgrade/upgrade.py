@@ -1,0 +1,207 @@
+"""Rolls four nodes forward, back and forward again, and finalizes. `run` prepares the arguments."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from functools import partial
+from pathlib import Path
+
+from load import MODES, Load
+from quorate_client import Client, Denied
+
+OLD, NEW, OLD_SOURCES = sys.argv[1:]
+NODES = ["n1", "n2", "n3", "n4"]  # one more than the replication factor, so that there are hints
+HTTP = [f"http://127.0.0.1:{18400 + at}" for at in range(len(NODES))]
+WORK = Path(tempfile.mkdtemp(prefix="quorate-upgrade-"))
+DEV = WORK / "quorate-dev"
+
+
+def cli(binary, *words, code=0):
+    """Runs a command, checks its exit code, and returns its last line of JSON."""
+    command = [binary, "--output", "json", *words]
+    if words[0] in ("get", "put", "patch", "increment"):
+        command += ["--timeout", "20s"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert done.returncode == code, done
+    return json.loads((done.stdout.splitlines() or ["null"])[-1])
+
+
+old, new = partial(cli, OLD), partial(cli, NEW)
+
+
+def eventually(what, holds):
+    deadline = time.monotonic() + 90
+    while not holds():
+        assert time.monotonic() < deadline, f"timed out: {what}"
+        time.sleep(0.5)
+
+
+def metric(node, name):
+    text = urllib.request.urlopen(f"{HTTP[NODES.index(node)]}/metrics").read().decode()
+    return float(re.search(rf"^quorate_{name} (\S+)$", text, re.M)[1])
+
+
+def rejected(code, expected, *words):
+    message = new(*words, code=code)["error"]["message"]
+    assert expected in message, message
+
+
+def formats():
+    return {path.read_text() for path in DEV.glob("node*/data/FORMAT")}
+
+
+def stop(node):
+    assert metric(node, "peer_messages_unknown_total") == 0, f"{node} got a message that it cannot decode"
+    assert old("cluster", "status")["cluster"]["corrupt"] == 0
+    old("dev", "node", "stop", node)
+
+
+def start(binary, node):
+    cli(binary, "dev", "node", "start", node)
+    old("cluster", "wait-converged")
+    print(node, "runs the", "old" if binary == OLD else "new", "release", flush=True)
+
+
+def roll(binary, nodes):
+    for node in nodes:
+        stop(node)
+        eventually("hints", lambda: old("cluster", "status")["cluster"]["hints"] > 0)
+        start(binary, node)
+
+
+def revoke(binary, user):
+    """Issues a token and revokes it. Returns the token."""
+    token = old("tls", "token", "--ca", str(DEV / "ca"), "--role", "read", "--name", user)["token"]
+    Client(HTTP, token=token).get("default", "k")
+    cli(binary, "access", "revoke", user)
+    check_revoked(token)
+    return token
+
+
+def check_revoked(token):
+    for address in HTTP:
+        try:
+            Client([address], token=token, discover=False).get("default", "k")
+        except Denied:
+            continue
+        raise AssertionError(f"{address} accepts a revoked token")
+
+
+def use_cli(run, name):
+    """Runs the main commands on a new bucket."""
+    for command in [
+        f"bucket create {name} --sorted",
+        f"bucket set {name} --ttl 1h",
+        f"put {name} k v --sort s",
+        f"add {name} k member",
+        f"items {name} k",
+        f"keys {name}",
+        f"explain {name} k --sort s",
+        f"export {name}",
+        f"backup {name} --bucket {name} --bucket document",
+        f"backup verify {name}",
+        f"delete {name} k --sort s",
+        f"bucket drop {name} --yes",
+        *["bucket list", "access list", "ring show", "ring transfers", "hints", "top --once", "slow"],
+    ]:
+        run(*command.split())
+
+
+def check_old_binary_is_rejected():
+    stop("n4")
+    data = DEV / "node4/data"
+    serve = [OLD, "serve", "--config", DEV / "node4/node.toml"]
+
+    def contents():
+        return {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
+
+    before = contents()
+    done = subprocess.run(serve, capture_output=True, text=True, timeout=60)
+    assert done.returncode != 0 and "has format" in done.stderr and contents() == before, done
+    done = subprocess.run([*serve, "--data-dir", WORK / "empty"], capture_output=True, text=True, timeout=60)
+    assert done.returncode != 0 and "upgrade that node" in done.stderr, done
+    logs = list(DEV.glob("node*/node.log"))
+    eventually("a log line", lambda: any("rejected a node of an older release" in log.read_text() for log in logs))
+    start(NEW, "n4")
+
+
+def upgrade(load):
+    finalize = ["cluster", "finalize", "--yes"]
+    original = formats()
+    use_cli(old, "before")
+    roll(NEW, NODES[:2])
+    for port in (17400, 17403):
+        rejected(6, "n3 runs", *finalize, "--node", f"127.0.0.1:{port}", "--pin")
+    assert metric("n1", "upgrade_ready") == 0
+    revoked = [revoke(NEW, "mixed")]
+    use_cli(old, "mixed-old")
+    use_cli(new, "mixed-new")
+    load.advance()
+    roll(NEW, NODES[2:])
+    revoked.append(revoke(OLD, "upgraded"))
+    old("restore", "before", "--bucket", "before", "--as", "by-old")
+    # A directory that the new release has created must be rolled back too.
+    stop("n2")
+    shutil.rmtree(DEV / "node2/data")
+    start(NEW, "n2")
+    load.advance()
+    roll(OLD, NODES)
+    for token in revoked:
+        check_revoked(token)
+    old("scrub", "--wait")
+    roll(NEW, NODES)
+
+    stop("n3")
+    rejected(5, "n3", *finalize)
+    assert formats() == original
+    start(NEW, "n3")
+    eventually("ready", lambda: new("cluster", "status")["upgrade"] == "ready" and metric("n1", "upgrade_ready"))
+    rejected(2, "--yes", "cluster", "finalize")
+    version = new(*finalize)["cluster_version"]
+    assert new(*finalize)["cluster_version"] == new("cluster", "status")["cluster_version"] == version
+    assert not formats() & original
+    print("finalized at cluster version", version, flush=True)
+
+    check_old_binary_is_rejected()
+    use_cli(old, "after")
+    new("restore", "before", "--bucket", "before", "--as", "by-new")
+    for bucket in ("by-old", "by-new"):
+        assert old("get", bucket, "k", "--sort", "s")["siblings"][0]["value"] == "v"
+    for token in revoked:
+        check_revoked(token)
+
+
+def main():
+    old("dev", "--detach", "--nodes", "4", "--base-port", "17400", "--base-http", "18400", "--base-redis", "16400")
+    token = (DEV / "http.token").read_text().strip()
+
+    def javascript(program):
+        command = ["node", "--input-type=module", "--eval", program, "--", token, *HTTP]
+        return subprocess.check_output(command, cwd=f"{OLD_SOURCES}/client/js", text=True)
+
+    db = Client(HTTP, token=token)
+    load = Load(db, old, javascript)
+    with db.lock("strong", "lock") as lock:
+        load.advance()
+        upgrade(load)
+        assert lock.held
+    load.finish()
+    new("verify")
+    print("passed, with the modes", ", ".join(MODES))
+
+
+os.chdir(WORK)
+try:
+    main()
+except BaseException:
+    print("the logs are in", DEV)
+    raise
+finally:
+    subprocess.run([OLD, "dev", "stop"], capture_output=True)
+shutil.rmtree(WORK)

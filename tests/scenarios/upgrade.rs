@@ -1,0 +1,99 @@
+//! Finalizing a rolling upgrade.
+
+use quorate_core::storage::{META_VERSION_KEY, Table};
+use quorate_ring::ClusterVersion;
+use quorate_sim::{Options, story::Story};
+use quorate_wire::{
+    ErrorBody, ErrorCode, MaintenanceRequest, Request, Response, upgrade::UpgradeState,
+};
+
+/// Returns five nodes that run the new release, at the old cluster version.
+fn upgraded(seed: u64) -> Story {
+    let mut story = Story::with(Options {
+        upgrades: true,
+        ..Options::calm(seed)
+    });
+    story.world.upgrade.old.clear();
+    story
+}
+
+fn start(story: &mut Story, node: usize) -> u64 {
+    story.send_operator(node, MaintenanceRequest::Finalize.within(1_000), 1_000)
+}
+
+fn outcome(story: &mut Story, serial: u64) -> Result<(), ErrorBody> {
+    if let Response::Error(error) = story.hear_operator(serial).expect("the node responds") {
+        return Err(error);
+    }
+    Ok(())
+}
+
+fn finalize(story: &mut Story, node: usize) -> Result<(), ErrorBody> {
+    let serial = start(story, node);
+    outcome(story, serial)
+}
+
+fn state(story: &mut Story) -> UpgradeState {
+    let Some(Response::Status(status)) = story.ask(1, Request::Status, 3_000) else {
+        panic!("no status");
+    };
+    status.upgrade()
+}
+
+fn raised(story: &Story) -> usize {
+    let disks = story.world.processes.iter().map(|process| &process.disk);
+    disks
+        .filter_map(|disk| disk.synced(Table::Meta, META_VERSION_KEY))
+        .count()
+}
+
+#[test]
+fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
+    let mut story = upgraded(7500);
+    story.put(0, 0, None);
+    story.world.upgrade.old.insert(3);
+    let error = finalize(&mut story, 0).unwrap_err();
+    assert!(
+        error.code == ErrorCode::Conflict && error.message.contains("n4 runs"),
+        "{error}"
+    );
+    assert_eq!(state(&mut story), UpgradeState::Blocked);
+    story.world.upgrade.old.clear();
+    story.world.crash(4, None);
+    let error = finalize(&mut story, 0).unwrap_err();
+    assert!(
+        error.code == ErrorCode::Unavailable && error.message.contains("from n5;"),
+        "{error}"
+    );
+    assert_eq!(raised(&story), 0);
+    story.world.start(4);
+    story.wait(3_000);
+    assert_eq!(state(&mut story), UpgradeState::Ready);
+    finalize(&mut story, 0).unwrap();
+    assert_eq!(
+        (raised(&story), state(&mut story)),
+        (5, UpgradeState::Finalized)
+    );
+    finalize(&mut story, 2).unwrap();
+}
+
+#[test]
+fn an_interrupted_finalization_is_completed_through_another_node() {
+    let mut story = upgraded(7501);
+    story.world.processes[4].disk.set_full(true);
+    let error = finalize(&mut story, 0).unwrap_err();
+    assert!(
+        error.code == ErrorCode::UnknownOutcome && error.message.contains("by n5."),
+        "{error}"
+    );
+    story.world.processes[4].disk.set_full(false);
+    for node in 0..5 {
+        story.world.crash(node, None);
+        story.world.start(node);
+    }
+    story.wait(3_000);
+    assert_eq!(state(&mut story), UpgradeState::Interrupted);
+    assert_eq!(story.config().version, ClusterVersion::OLDEST);
+    finalize(&mut story, 2).unwrap();
+    assert_eq!(story.config().version, ClusterVersion::NEWEST);
+}

@@ -1,0 +1,252 @@
+//! The operator who upgrades nodes, rolls some back, and finalizes while faults strike.
+//!
+//! All simulated nodes run the same code. A node of the previous release differs only in what it reports, and
+//! in not understanding the messages of finalization. `oracle::formats` checks that it meets nothing else that
+//! is new.
+
+use std::collections::BTreeSet;
+
+use quorate_core::{
+    effect::{api::Output, event::Event as NodeEvent},
+    message::{Message, RpcId, ring::RingMessage},
+    node::Node,
+    storage::{Command, META_VERSION_KEY, Table},
+};
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_wire::MaintenanceRequest;
+
+use crate::{
+    faults::nemesis::Fault,
+    options::Options,
+    oracle::{Broken, CheckResult, formats},
+    world::{Event, World, rng::Rng},
+};
+
+const MS: u64 = 1_000_000;
+/// How often the operator may have to repeat the request once all faults have ended.
+const LAST_ATTEMPTS: usize = 10;
+
+/// The state of a rolling upgrade. Nodes are identified by their index.
+#[derive(Debug)]
+pub struct Upgrade {
+    rng: Rng,
+    /// The nodes that run the previous release.
+    pub old: BTreeSet<usize>,
+    /// The nodes that have ever reported the new release.
+    reported: BTreeSet<usize>,
+    /// The requests to raise a data directory that a node of the new release was sent.
+    asked: BTreeSet<(usize, RpcId)>,
+    /// The nodes that have confirmed such a request.
+    raised: BTreeSet<usize>,
+    /// True once a node has proposed the new version.
+    is_proposed: bool,
+}
+
+impl Upgrade {
+    pub(crate) fn new(options: &Options) -> Self {
+        let nodes = 0..options.nodes + options.spare;
+        Self {
+            rng: Rng::new(options.seed, 0x0c76),
+            old: nodes.filter(|_| options.upgrades).collect(),
+            reported: BTreeSet::new(),
+            asked: BTreeSet::new(),
+            raised: BTreeSet::new(),
+            is_proposed: false,
+        }
+    }
+}
+
+impl World {
+    fn is_finalized(&self) -> bool {
+        self.rings.newest().version == ClusterVersion::NEWEST
+    }
+
+    /// Schedules the operator's next step, at a pace that usually ends the upgrade in the middle of the run.
+    pub(crate) fn plan_upgrade(&mut self) {
+        if self.options.upgrades {
+            let mean = self.options.duration / (4 * self.processes.len() as u64);
+            let at = self.now + self.upgrade.rng.exponential(mean);
+            self.queue.plan(at, Event::Upgrade);
+        }
+    }
+
+    /// Upgrades a node or rolls one back, and tries to finalize, even if that is too early.
+    pub(crate) fn continue_upgrade(&mut self) {
+        if !self.faulty || self.is_finalized() {
+            return;
+        }
+        let upgrade = &mut self.upgrade;
+        let any = upgrade.rng.index(self.processes.len());
+        let may_roll_back = upgrade.asked.iter().all(|(node, _)| *node != any);
+        let restarted = if may_roll_back && upgrade.rng.chance(200_000) {
+            upgrade.old.insert(any).then_some(any)
+        } else {
+            upgrade.old.pop_first()
+        };
+        if let Some(node) = restarted {
+            self.plan_restart(node, 0);
+        }
+        if !self.upgrade.old.contains(&any) {
+            self.ask_node(any, MaintenanceRequest::Finalize.within(2_500));
+        }
+        self.plan_upgrade();
+    }
+
+    fn plan_restart(&mut self, node: usize, after: u64) {
+        if self.options.classes.crash {
+            let crash = Fault::Crash(vec![(node, self.upgrade.rng.between(1, 300) * MS)]);
+            self.queue.plan(self.now + after, Event::Fault(crash));
+        }
+    }
+
+    /// Sometimes crashes or partitions a node in the moments after finalizing has begun.
+    fn disturb_finalization(&mut self, node: usize) {
+        let after = self.upgrade.rng.exponential(20 * MS);
+        match self.upgrade.rng.index(2 * self.processes.len()) {
+            0 => self.plan_restart(node, after),
+            1 if self.options.classes.partition => self.cut_off(node, after, 3_000 * MS),
+            _ => {}
+        }
+    }
+
+    /// Checks that repeating the request completes the upgrade, once all nodes are healthy.
+    pub(crate) fn complete_upgrade(&mut self) -> CheckResult {
+        self.upgrade.old.clear();
+        for attempt in 0..LAST_ATTEMPTS {
+            if self.is_finalized() || self.broken.is_some() {
+                return Ok(());
+            }
+            self.ask_node(
+                attempt % self.processes.len(),
+                MaintenanceRequest::Finalize.within(2_500),
+            );
+            self.run_until(self.now + 3_000 * MS);
+        }
+        let detail = "a healthy cluster cannot be finalized".to_owned();
+        Err(Broken::new(formats::PROMISE, self.now, detail))
+    }
+
+    /// Checks a node's output during an upgrade, and returns what the releases involved make of it.
+    pub(crate) fn pass_through_release(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        mut output: Output,
+    ) -> Option<Output> {
+        if self.is_finalized() {
+            return Some(output);
+        }
+        let mut is_understood = true;
+        let verdict = match &mut output {
+            Output::Send {
+                message: Message::StatusReport { status, .. },
+                ..
+            } => {
+                if self.upgrade.old.contains(&node) {
+                    status.supported_version = Some(ClusterVersion::OLDEST);
+                } else {
+                    self.upgrade.reported.insert(node);
+                }
+                Ok(())
+            }
+            Output::Send {
+                to,
+                message:
+                    Message::Ring {
+                        id,
+                        message: RingMessage::RaiseDirectory(_),
+                    },
+                ..
+            } => {
+                is_understood = self
+                    .number(*to)
+                    .is_some_and(|to| !self.upgrade.old.contains(&to));
+                self.check_raise(node, *to, *id)
+            }
+            Output::Send { message, .. } => {
+                self.check_upgrade_message(node, machine.view().config(), message)
+            }
+            Output::Store(Command::Write { writes, .. }) => {
+                // A sole member sends its proposal only to itself.
+                let is_sole = machine.view().config().voters.len() == 1;
+                let has_begun = is_sole || !self.upgrade.asked.is_empty();
+                writes
+                    .iter()
+                    .try_for_each(|write| formats::check_write(write, has_begun))
+            }
+            Output::Event(NodeEvent::RingChanged { .. }) => formats::check_definitions(machine),
+            Output::Store(_)
+            | Output::Event(_)
+            | Output::Reply { .. }
+            | Output::Connect(_)
+            | Output::Disconnect(_) => Ok(()),
+        };
+        let name = &self.processes[node].name;
+        let ruling = verdict
+            .map_err(|what| Broken::new(formats::PROMISE, self.now, format!("{name} {what}")));
+        self.rule(ruling);
+        is_understood.then_some(output)
+    }
+
+    fn check_raise(&mut self, from: usize, to: NodeId, id: RpcId) -> Result<(), String> {
+        let Some(to) = self.number(to) else {
+            return Ok(());
+        };
+        // The sender has also asked itself, so a rollback since the operator's request has failed.
+        self.upgrade.old.remove(&from);
+        for node in [from, to] {
+            if !self.upgrade.old.contains(&node) && self.upgrade.asked.insert((node, id)) {
+                self.disturb_finalization(node);
+            }
+        }
+        if self.upgrade.reported.contains(&to) {
+            return Ok(());
+        }
+        Err(format!(
+            "begins to finalize, but n{} has never reported the new release",
+            to + 1
+        ))
+    }
+
+    fn check_upgrade_message(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        message: &Message,
+    ) -> Result<(), String> {
+        if let Message::Ring {
+            id,
+            message: RingMessage::Confirmed,
+        } = message
+            && self.upgrade.asked.contains(&(node, *id))
+        {
+            let stored = self.processes[node]
+                .disk
+                .synced(Table::Meta, META_VERSION_KEY);
+            stored.ok_or("confirms a directory version that is not durable")?;
+            self.upgrade.raised.insert(node);
+        }
+        if let Message::Ring {
+            message: RingMessage::Propose { value, .. },
+            ..
+        } = message
+            && ClusterConfig::from_bytes(value).is_ok_and(|next| next.version > config.version)
+            && !std::mem::replace(&mut self.upgrade.is_proposed, true)
+        {
+            let mut members = config
+                .ring
+                .members()
+                .iter()
+                .filter_map(|member| self.number(member.id));
+            if let Some(other) =
+                members.find(|other| *other != node && !self.upgrade.raised.contains(other))
+            {
+                return Err(format!(
+                    "proposes the new version while n{} can be rolled back",
+                    other + 1
+                ));
+            }
+        }
+        formats::check_value(message)
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds the fields, variants and records in a value that the previous release does not know.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::LazyLock,
+};
+
+use serde::{Serialize, Serializer, ser};
+
+/// The serialized names of the fields or variants of each type.
+static KNOWN: LazyLock<BTreeMap<&str, BTreeSet<&str>>> = LazyLock::new(|| {
+    let mut known = BTreeMap::<_, BTreeSet<_>>::new();
+    let lines = include_str!("previous.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
+    for (name, words) in lines.filter_map(|line| line.split_once(": ")) {
+        known.entry(name).or_default().extend(words.split(' '));
+    }
+    known
+});
+
+/// Checks that serializing a value produces nothing new.
+pub(crate) fn check_value(value: &impl Serialize) -> Result<(), String> {
+    let outcome = value.serialize(Walk::default());
+    outcome.map_err(|new| format!("uses {new} before finalizing"))
+}
+
+/// True if the bytes begin like a record of a later format than the previous release's.
+pub(super) fn is_new_record(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'Q', 3, ..])
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct New(String);
+
+impl ser::Error for New {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self(message.to_string())
+    }
+}
+
+/// A serializer that writes nothing, and knows where it is.
+#[derive(Clone, Copy, Default)]
+struct Walk {
+    owner: &'static str,
+    variant: Option<&'static str>,
+    field: &'static str,
+}
+
+impl Walk {
+    fn knows(self, word: &str) -> bool {
+        KNOWN
+            .get(self.owner)
+            .is_some_and(|words| words.contains(word))
+    }
+
+    fn enter(self, owner: &'static str, variant: &'static str) -> Result<Self, New> {
+        let walk = Self {
+            owner,
+            variant: Some(variant),
+            ..self
+        };
+        walk.knows(variant)
+            .then_some(walk)
+            .ok_or_else(|| New(format!("{owner}::{variant}")))
+    }
+
+    fn visit(self, field: &'static str, value: &(impl Serialize + ?Sized)) -> Result<(), New> {
+        let word = self
+            .variant
+            .map_or_else(|| field.to_owned(), |variant| format!("{variant}.{field}"));
+        if self.knows(&word) {
+            value.serialize(Self { field, ..self })
+        } else if self.knows("*") {
+            Ok(())
+        } else {
+            Err(New(format!("{}::{word}", self.owner)))
+        }
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($($argument:ty)?))*) => {$(
+        fn $method(self $(, _: $argument)?) -> Result<(), New> {
+            Ok(())
+        }
+    )*};
+}
+
+impl Serializer for Walk {
+    type Ok = ();
+    type Error = New;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    scalars! {
+        serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_f32(f32) serialize_f64(f64)
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_none() serialize_unit() serialize_unit_struct(&'static str)
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<(), New> {
+        if self.field.starts_with("record") && is_new_record(bytes) {
+            return Err(New(format!("a new record format in {}", self.owner)));
+        }
+        Ok(())
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), New> {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<(), New> {
+        value.serialize(self)
+    }
+
+    fn serialize_unit_variant(
+        self,
+        owner: &'static str,
+        _: u32,
+        variant: &'static str,
+    ) -> Result<(), New> {
+        self.enter(owner, variant).map(drop)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        owner: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result<(), New> {
+        value.serialize(self.enter(owner, variant)?)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        owner: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Self, New> {
+        self.enter(owner, variant)
+    }
+
+    fn serialize_struct_variant(
+        self,
+        owner: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Self, New> {
+        self.enter(owner, variant)
+    }
+
+    fn serialize_struct(self, owner: &'static str, _: usize) -> Result<Self, New> {
+        Ok(Self {
+            owner,
+            ..Self::default()
+        })
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, New> {
+        Ok(self)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self, New> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, New> {
+        Ok(self)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, New> {
+        Ok(self)
+    }
+}
+
+macro_rules! containers {
+    ($($kind:ident [$($method:ident)*] $($named:ident)?;)*) => {$(
+        impl ser::$kind for Walk {
+            type Ok = ();
+            type Error = New;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), New> {
+                value.serialize(*self)
+            })*
+
+            $(fn $named<T: Serialize + ?Sized>(&mut self, field: &'static str, value: &T) -> Result<(), New> {
+                self.visit(field, value)
+            })?
+
+            fn end(self) -> Result<(), New> {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+containers! {
+    SerializeSeq [serialize_element];
+    SerializeTuple [serialize_element];
+    SerializeTupleStruct [serialize_field];
+    SerializeTupleVariant [serialize_field];
+    SerializeMap [serialize_key serialize_value];
+    SerializeStruct [] serialize_field;
+    SerializeStructVariant [] serialize_field;
+}
