@@ -14,8 +14,8 @@ use quorate_client::{
     transport::{self, close},
 };
 use quorate_core::message::Principal;
-use quorate_ring::NodeId;
-use quorate_wire::{FrameReader, Hello, Limit};
+use quorate_ring::{ClusterVersion, MAIN_SITE, NodeId};
+use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -170,6 +170,9 @@ impl QuicAcceptor {
                 tracing::debug!(%address, %why, "connection lost");
             }
             Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::Handshake(why @ HandshakeError::OlderRelease(..))) => {
+                tracing::warn!(%address, %why, "rejected a node of an older release");
+            }
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(refusal) => {
                 audit::log_refusal(
@@ -240,21 +243,20 @@ impl QuicAcceptor {
     async fn accept_hello(
         &self,
         connection: &Connection,
+        oldest: ClusterVersion,
     ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
         let host = &self.host;
         let greeted = async {
             let (mut send, recv) = connection.accept_bi().await?;
             let mut frames = Frames::new(recv);
-            let epoch = host.ring_epoch();
+            let mut reply =
+                HelloReply::new(oldest.get(), host.cluster, &host.name, host.ring_epoch());
+            reply.process = Some(host.process.id);
+            if host.site != MAIN_SITE {
+                reply.site.clone_from(&host.site);
+            }
             let hello = frames
-                .receive_hello(
-                    &mut send,
-                    host.cluster,
-                    &host.name,
-                    &host.site,
-                    epoch,
-                    host.process.id,
-                )
+                .receive_hello(&mut send, host.cluster, reply, oldest)
                 .await?;
             Ok((hello, (send, frames)))
         };
@@ -277,7 +279,9 @@ impl QuicAcceptor {
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&user.principal.name);
-        let (hello, (send, control)) = self.accept_hello(connection).await?;
+        let (hello, (send, control)) = self
+            .accept_hello(connection, self.host.config().version)
+            .await?;
         if hello.joins {
             let answer = join::on_join_request(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
@@ -318,6 +322,13 @@ impl QuicAcceptor {
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
+        let supported = ClusterVersion::new(hello.proto_max);
+        // The admission may have replaced the link with one to a new address.
+        let link = self.host.link_to(id).unwrap_or(link);
+        link.set_peer_version(supported);
+        // The peer may have connected just before the cluster version rose. Its heartbeats prompt the check.
+        let is_outdated =
+            || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
         link.reconnect_now();
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
@@ -333,6 +344,10 @@ impl QuicAcceptor {
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
+                    Ok(_) if is_outdated() => {
+                        connection.close(quic_close_code(close::HELLO), b"the cluster version has risen");
+                        break;
+                    }
                     Ok(datagram) => self.on_datagram(id, datagram),
                     Err(_) => break,
                 },
@@ -395,7 +410,7 @@ impl QuicAcceptor {
                 self.host.metrics.count_refused(Limit::Connections);
                 connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
-        let (_, (send, frames)) = self.accept_hello(connection).await?;
+        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
