@@ -17,7 +17,7 @@ await db.putMany("lww", [["js", `${process.pid}`]]);
 const [got] = await db.getMany("lww", ["js"]);
 if (`${got.values}` !== `${process.pid}`) throw new Error(`read ${got.values}`);
 await db.withLock("strong", "js-lock", () => db.increment("strong", "js"));
-console.log(await db.find("orders", "by-n", "0").toArray().then((items) => items.length));
+console.log(await db.find("orders", "by-n", { eq: "0" }).toArray().then((items) => items.length));
 """
 
 

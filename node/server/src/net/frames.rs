@@ -209,6 +209,10 @@ impl Frames {
         let hello: Hello = decode_body(&frame.body)?;
         let agreed = match hello.agree(cluster) {
             Ok(proto) if proto < oldest.get() => {
+                tracing::warn!(
+                    node = hello.name,
+                    "rejected a node of an older release; upgrade it"
+                );
                 Err(HandshakeError::OlderRelease(hello.name.clone(), oldest))
             }
             agreed => agreed.map_err(HandshakeError::from),

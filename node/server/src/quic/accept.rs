@@ -164,9 +164,6 @@ impl QuicAcceptor {
                 tracing::debug!(%address, %why, "connection lost");
             }
             Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
-            Err(AcceptError::Handshake(why @ HandshakeError::OlderRelease(..))) => {
-                tracing::warn!(%address, %why, "rejected a node of an older release");
-            }
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(refusal) => {
                 audit::log_refusal(
