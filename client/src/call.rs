@@ -16,7 +16,7 @@ use tracing::Span;
 
 use crate::{
     lane::{Lane, SendError, Waiting},
-    link::{DialCause, InFlight, Link},
+    link::{DialCause, DialError, InFlight, Link},
     pool::Pool,
     queue::Queue,
     retry::{Backoff, Verdict},
@@ -423,7 +423,7 @@ impl Call<'_> {
             }
             Ok(Err(why)) => Err(AttemptResult::NotSent(format!("{}: {why}", link.label()))),
             Err(_) => {
-                let why = format!("{}: timed out connecting", link.label());
+                let why = format!("{}: {}", link.label(), DialError::timed_out(link));
                 Err(AttemptResult::NotSent(why))
             }
         }

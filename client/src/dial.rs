@@ -4,14 +4,16 @@ use std::error::Error;
 
 use bytes::BytesMut;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
-use quinn_proto::TransportErrorCode;
 use quorate_ring::MAIN_SITE;
 
 use crate::{
     link::{DialCause, DialError, Link},
     tls,
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, close, connect},
+    transport::{
+        ConnectFailure, DnsFailure, close, connect,
+        failure::{describe, is_expiry_alert, is_tls_alert},
+    },
 };
 use quorate_wire::{
     ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body, frame, frame::kind,
@@ -85,10 +87,14 @@ pub(crate) async fn open(
     let connected = connect(endpoint, &config, &link.address).await;
     let connection = connected.map_err(|failure| match failure {
         ConnectFailure::Connection(why) => explain(&why),
-        other @ (ConnectFailure::Resolve(..)
-        | ConnectFailure::NoAddress(_)
+        ConnectFailure::Silent | ConnectFailure::Remembered(DnsFailure::Slow, _) => {
+            DialError::timed_out(link)
+        }
+        other @ (ConnectFailure::Dns(_)
+        | ConnectFailure::Remembered(..)
+        | ConnectFailure::NoIpv6(_)
         | ConnectFailure::Dial(_)
-        | ConnectFailure::Refused(_)) => error(other),
+        | ConnectFailure::Refused) => error(other),
     })?;
     match greet(&connection, credentials, ring_epoch).await {
         Ok((streams, reader, reply)) => Ok(Opened {
@@ -157,14 +163,16 @@ async fn first_frame(
 
 /// Converts a QUIC connection error. Only problems with certificates or roles count as permanent.
 fn explain(why: &ConnectionError) -> DialError {
-    let refused = |code: TransportErrorCode| (0x100..0x200).contains(&u64::from(code));
     match why {
-        ConnectionError::TransportError(local) if refused(local.code) => denied(format!(
+        ConnectionError::TransportError(local) if is_expiry_alert(local.code) => {
+            denied(describe(why))
+        }
+        ConnectionError::TransportError(local) if is_tls_alert(local.code) => denied(format!(
             "the server is not a node of this cluster ({}): check nodes, ca and cert in the \
              profile",
             local.reason
         )),
-        ConnectionError::ConnectionClosed(remote) if refused(remote.error_code) => {
+        ConnectionError::ConnectionClosed(remote) if is_tls_alert(remote.error_code) => {
             not_accepted(format!(
                 "the node rejected the client certificate ({}): check cert and key in the profile",
                 String::from_utf8_lossy(&remote.reason).escape_debug()

@@ -18,7 +18,13 @@ use crate::{
     latency::Latency,
     retry::Backoff,
     routing::{Candidate, Health},
+    transport::ConnectFailure,
 };
+
+/// When a connection attempt has taken this long, requests turn to other nodes. The attempt continues.
+pub(crate) const FAILOVER_AFTER: Duration = Duration::from_secs(1);
+/// How long a request waits for a connection attempt that is already overdue.
+const OVERDUE_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the client avoids a draining node after that node has refused a request.
 const SENT_AWAY: Duration = Duration::from_secs(2);
@@ -39,6 +45,8 @@ pub(crate) struct DialError {
 pub(crate) enum DialCause {
     /// Another attempt may succeed.
     Passing,
+    /// The node or DNS has not responded yet, and may only be slow.
+    TimedOut,
     /// The node has refused the client's certificate: it is revoked, has expired, or is not trusted.
     Refused,
     /// The two sides do not fit for another permanent reason, such as a role or the cluster id.
@@ -48,11 +56,18 @@ pub(crate) enum DialCause {
 }
 
 impl DialError {
+    pub(crate) fn timed_out(link: &Link) -> Self {
+        Self {
+            message: ConnectFailure::timed_out(&link.address).to_string(),
+            cause: DialCause::TimedOut,
+        }
+    }
+
     /// Returns the error for a client that cannot connect at all. `None` if another attempt may succeed.
     pub(crate) fn permanent(&self, node: &str) -> Option<ConnectError> {
         let message = format!("{node}: {self}");
         match self.cause {
-            DialCause::Passing => None,
+            DialCause::Passing | DialCause::TimedOut => None,
             DialCause::Refused | DialCause::Denied => Some(ConnectError::Denied(message)),
             DialCause::OtherSite => Some(ConnectError::Site(message)),
         }
@@ -64,6 +79,8 @@ struct Tries {
     /// Why the last connection attempt failed, and when the next attempt is allowed.
     failed: Option<(DialError, Instant)>,
     backoff: Option<Backoff>,
+    /// When the latest attempt began.
+    began: Option<Instant>,
 }
 
 /// Latency and unanswered requests of a node.
@@ -96,7 +113,7 @@ pub(crate) struct Link {
     pub(crate) name: Option<String>,
     pub(crate) address: String,
     /// Held while connecting, so that only one task connects.
-    pub(crate) dialling: tokio::sync::Mutex<()>,
+    pub(crate) dialling: Arc<tokio::sync::Mutex<()>>,
     lane: ArcSwapOption<Lane>,
     tries: Mutex<Tries>,
     wanted: AtomicBool,
@@ -108,11 +125,12 @@ impl Link {
         Self {
             name,
             address,
-            dialling: tokio::sync::Mutex::new(()),
+            dialling: Arc::default(),
             lane: ArcSwapOption::empty(),
             tries: Mutex::new(Tries {
                 failed: None,
                 backoff: None,
+                began: None,
             }),
             wanted: AtomicBool::new(false),
             record: Mutex::default(),
@@ -130,6 +148,17 @@ impl Link {
     /// The connection, if it is open.
     pub(crate) fn lane(&self) -> Option<Arc<Lane>> {
         self.lane.load_full().filter(|lane| !lane.is_closed())
+    }
+
+    pub(crate) fn began_dial(&self, now: Instant) {
+        self.tries().began = Some(now);
+    }
+
+    /// Returns until when a request waits for a connection to this node, before it tries another node.
+    pub(crate) fn failover_at(&self, now: Instant) -> Instant {
+        let is_dialling = self.dialling.try_lock().is_err();
+        let began = self.tries().began.filter(|_| is_dialling).unwrap_or(now);
+        (began + FAILOVER_AFTER).max(now + OVERDUE_WAIT)
     }
 
     pub(crate) fn opened(&self, lane: Arc<Lane>) {
@@ -263,6 +292,22 @@ impl Drop for InFlight {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_share_the_wait_for_one_connection_attempt() {
+        let link = Link::new(None, "a:1".to_owned());
+        let start = Instant::now();
+        let late = start + 3 * FAILOVER_AFTER;
+        let turn = link.dialling.try_lock().unwrap();
+        link.began_dial(start);
+        assert_eq!(
+            link.failover_at(start + FAILOVER_AFTER / 2),
+            start + FAILOVER_AFTER
+        );
+        assert_eq!(link.failover_at(late), late + OVERDUE_WAIT);
+        drop(turn);
+        assert_eq!(link.failover_at(late), late + FAILOVER_AFTER);
+    }
 
     #[test]
     fn a_node_that_owes_answers_and_gives_none_is_silent() {

@@ -16,7 +16,7 @@ use quinn::Endpoint;
 use quorate_ring::{MAIN_SITE, Ring};
 use tokio::{
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
@@ -30,7 +30,7 @@ use crate::{
     failover::Failover,
     ids::OpId,
     lane::Lane,
-    link::{DialCause, DialError, Link},
+    link::{DialCause, DialError, FAILOVER_AFTER, Link},
     profile::Profile,
     queue::{Queue, Timeout},
     routing::{Preference, scatter},
@@ -46,12 +46,12 @@ use quorate_wire::{Request, Response, RingReply, Writers, decode_body};
 const LONG_POLLS_MAX: usize = 12_288;
 /// How long a client that ends may take to release its locks, or to tell the nodes.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// Timeout of one connection attempt.
-const DIAL_LIMIT: Duration = Duration::from_secs(1);
+/// Timeout of one connection attempt. A node allows as much for a handshake.
+const DIAL_LIMIT: Duration = Duration::from_secs(5);
 /// How long the client waits for one seed address (a node listed in the profile) before it also dials
 /// the next.
 const SEED_HEAD_START: Duration = Duration::from_millis(200);
-/// Timeout of a request for the ring.
+/// Timeout of a request for a newer ring.
 const RING_LIMIT: Duration = Duration::from_secs(2);
 /// How often the background task checks for silent nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
@@ -136,7 +136,7 @@ impl Pool {
         });
         match timeout(settings.timeout.duration(), pool.clone().bootstrap()).await {
             Ok(result) => result?,
-            Err(_) => return Err(pool.unreachable()),
+            Err(_) => return Err(pool.connect_error()),
         }
         let upkeep = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
         // A runtime that ends drops this task, which closes the client.
@@ -149,16 +149,25 @@ impl Pool {
     }
 
     async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
-        if let Some(pinned) = &self.pinned {
-            let failed = |error: DialError| {
-                error
-                    .permanent(&pinned.label())
-                    .unwrap_or_else(|| self.unreachable())
-            };
-            return self.dial(pinned).await.map(drop).map_err(failed);
-        }
         let is_site_given = self.site.get().is_some();
-        let lane = self.clone().first_seed().await?;
+        let lane = loop {
+            if let Some(lane) = self.clone().first_seed().await {
+                break lane;
+            }
+            // Only slowness is worth waiting for. The caller's timeout ends this loop.
+            let mut errors = self
+                .entry_points()
+                .iter()
+                .filter_map(|link| link.last_error());
+            let is_slow = errors.any(|error| error.cause == DialCause::TimedOut);
+            if !is_slow || self.permanent_error().is_some() {
+                return Err(self.connect_error());
+            }
+            sleep(SEED_HEAD_START).await;
+        };
+        if self.is_pinned() {
+            return Ok(());
+        }
         let ring = self.fetch_ring(&lane).await.map_err(ConnectError::Ring)?;
         if !is_site_given && ring.sites().any(|site| site != self.site()) {
             self.check_seeds(&ring).await?;
@@ -192,7 +201,8 @@ impl Pool {
                 None => {
                     let pool = self.clone();
                     let seed = seed.clone();
-                    dials.spawn(async move { (pool.dial(&seed).await.err(), seed) });
+                    dials
+                        .spawn(async move { (pool.connection_to(seed.clone()).await.err(), seed) });
                 }
             }
         }
@@ -206,87 +216,110 @@ impl Pool {
         Ok(())
     }
 
-    /// Dials the node addresses in the profile with staggered starts, and returns the first connection.
-    async fn first_seed(self: Arc<Self>) -> Result<Arc<Lane>, ConnectError> {
+    /// The nodes through which the client first connects.
+    fn entry_points(&self) -> &[Arc<Link>] {
+        if self.is_pinned() {
+            self.pinned.as_slice()
+        } else {
+            &self.seeds
+        }
+    }
+
+    /// Dials the entry points with staggered starts, and returns the first connection.
+    async fn first_seed(self: Arc<Self>) -> Option<Arc<Lane>> {
         let mut dials = JoinSet::new();
-        let mut denied = None;
-        let mut seeds = self.seeds.iter();
-        let mut next = seeds.next();
+        let mut seeds = self.entry_points().iter();
         loop {
-            if let Some(seed) = next.take() {
+            if let Some(seed) = seeds.next() {
                 let pool = self.clone();
                 let seed = seed.clone();
                 dials.spawn(async move {
-                    let dialled = pool.dial(&seed).await;
-                    dialled.map_err(|error| (seed.label(), error))
+                    let _turn = seed.dialling.lock().await;
+                    pool.dial(&seed).await
                 });
             }
             tokio::select! {
                 biased;
-                done = dials.join_next() => match done {
-                    Some(Ok(Ok(lane))) => return Ok(lane),
-                    Some(Ok(Err((node, error)))) => {
-                        denied = denied.or_else(|| error.permanent(&node));
-                        next = seeds.next();
-                    }
-                    Some(Err(_)) => next = seeds.next(),
-                    None => return Err(denied.unwrap_or_else(|| self.unreachable())),
+                done = dials.join_next() => if let Ok(Ok(lane)) = done? {
+                    return Some(lane);
                 },
-                () = sleep(SEED_HEAD_START), if seeds.len() > 0 => next = seeds.next(),
+                () = sleep(SEED_HEAD_START), if seeds.len() > 0 => {}
             }
         }
     }
 
-    fn unreachable(&self) -> ConnectError {
-        let why = |link: &Arc<Link>| match link.last_error() {
-            Some(error) => format!("{}: {error}", link.label()),
-            None => format!("{}: no response in time", link.label()),
-        };
-        let tried = self.pinned.iter().chain(&self.seeds);
-        ConnectError::Unreachable {
-            tried: match &self.pinned {
-                Some(pinned) => vec![why(pinned)],
-                None => tried.map(why).collect(),
-            },
-        }
+    fn permanent_error(&self) -> Option<ConnectError> {
+        let mut links = self.entry_points().iter();
+        links.find_map(|link| link.last_error()?.permanent(&link.label()))
     }
 
-    /// As [`dial`](Self::dial), for a caller on any runtime.
+    /// Explains why the client has not connected.
+    fn connect_error(&self) -> ConnectError {
+        let links = self.entry_points();
+        if let Some(lane) = links.iter().find_map(|link| link.lane()) {
+            return ConnectError::Ring(format!("{} did not respond in time", lane.node()));
+        }
+        let why = |link: &Arc<Link>| {
+            let error = link
+                .last_error()
+                .filter(|error| error.cause != DialCause::TimedOut);
+            let error = error.unwrap_or_else(|| DialError::timed_out(link));
+            format!("{}: {error}", link.label())
+        };
+        self.permanent_error()
+            .unwrap_or_else(|| ConnectError::Unreachable {
+                tried: links.iter().map(why).collect(),
+            })
+    }
+
+    /// The open connection to a node, or a new one, for a caller on any runtime. Waits at most
+    /// [`FAILOVER_AFTER`]. A slower attempt continues in the background, for the caller's next try.
     pub(crate) async fn connection_to(
         self: &Arc<Self>,
         link: Arc<Link>,
     ) -> Result<Arc<Lane>, DialError> {
-        let pool = self.clone();
-        let dialling = Box::pin(async move { pool.dial(&link).await });
-        self.runtime
-            .run(dialling)
-            .await
-            .map_err(|error| DialError {
-                message: error.to_string(),
+        let dialled = async {
+            let turn = link.dialling.clone().lock_owned().await;
+            if let Some(lane) = link.lane() {
+                return Some(Ok(lane));
+            }
+            if let Some(error) = link.backoff_error(Instant::now()) {
+                return Some(Err(error));
+            }
+            link.began_dial(Instant::now());
+            let pool = self.clone();
+            let link = link.clone();
+            let attempt = Box::pin(async move {
+                let _turn = turn;
+                pool.stop.run_until_cancelled(pool.dial(&link)).await
+            });
+            self.tracker
+                .spawn_on(attempt, &self.runtime.handle)
+                .await
+                .ok()?
+        };
+        match timeout_at(link.failover_at(Instant::now()), dialled).await {
+            Ok(Some(result)) => result,
+            Ok(None) => Err(DialError {
+                message: "this client was closed".to_owned(),
                 cause: DialCause::Passing,
-            })?
+            }),
+            Err(_) => Err(DialError::timed_out(&link)),
+        }
     }
 
-    /// The open connection to a node, or a new one. Must run on the client's own runtime.
+    /// Makes one connection attempt. Must run on the client's own runtime, with the link's lock held.
     async fn dial(self: &Arc<Self>, link: &Link) -> Result<Arc<Lane>, DialError> {
-        if let Some(lane) = link.lane() {
-            return Ok(lane);
-        }
-        let _turn = link.dialling.lock().await;
-        if let Some(lane) = link.lane() {
-            return Ok(lane);
-        }
-        if let Some(error) = link.backoff_error(Instant::now()) {
-            return Err(error);
-        }
         let epoch = self.epoch();
         let open = dial::open(&self.endpoint, &self.credentials, link, epoch);
-        let opened = timeout(DIAL_LIMIT, open).await.unwrap_or_else(|_| {
-            Err(DialError {
-                message: format!("no connection within {} s", DIAL_LIMIT.as_secs()),
-                cause: DialCause::Passing,
-            })
-        });
+        let mut open = Box::pin(timeout(DIAL_LIMIT, open));
+        let opened = if let Ok(opened) = timeout(FAILOVER_AFTER, &mut open).await {
+            opened
+        } else {
+            self.mark_down(link, DialError::timed_out(link));
+            open.await
+        };
+        let opened = opened.unwrap_or_else(|_| Err(DialError::timed_out(link)));
         let opened = opened.and_then(|opened| {
             let site = self.site.get_or_init(|| opened.site().to_owned());
             opened.only_in(site)
@@ -312,14 +345,19 @@ impl Pool {
                 Ok(lane)
             }
             Err(error) => {
-                tracing::debug!(node = link.label(), %error, "cannot connect");
-                link.failed(error.clone(), Instant::now(), self.seed());
-                // The node may have a new address, so fetch the current ring from any connected node.
-                if let Some(lane) = self.any_lane() {
-                    self.tracker.spawn(refresh(self.clone(), lane));
-                }
+                self.mark_down(link, error.clone());
                 Err(error)
             }
+        }
+    }
+
+    /// Makes requests prefer other nodes, until there is a connection to this one.
+    fn mark_down(self: &Arc<Self>, link: &Link, error: DialError) {
+        tracing::debug!(node = link.label(), %error, "cannot connect");
+        link.failed(error, Instant::now(), self.seed());
+        // The node may have a new address, so fetch the current ring from any connected node.
+        if let Some(lane) = self.any_lane() {
+            self.tracker.spawn(refresh(self.clone(), lane));
         }
     }
 
@@ -370,15 +408,15 @@ impl Pool {
         self.pinned.is_some()
     }
 
-    /// Asks one node for its ring.
+    /// Asks one node for its ring. The caller sets a timeout.
     async fn fetch_ring(&self, lane: &Arc<Lane>) -> Result<Ring, String> {
         let sent = Instant::now();
         let mut waiting = lane
             .send(&Request::Ring)
             .map_err(|error| format!("{error:?}"))?;
-        let frame = timeout(RING_LIMIT, waiting.answer())
+        let frame = waiting
+            .answer()
             .await
-            .map_err(|_| format!("{} is not responding", lane.node()))?
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
@@ -510,7 +548,8 @@ fn draw_seed() -> Result<u64, ConnectError> {
 
 /// Fetches the ring from a node.
 async fn refresh(pool: Arc<Pool>, lane: Arc<Lane>) {
-    match pool.fetch_ring(&lane).await {
+    let fetched = timeout(RING_LIMIT, pool.fetch_ring(&lane)).await;
+    match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install(ring),
         Err(error) => tracing::debug!(node = lane.node(), error, "cannot fetch the newer ring"),
     }
@@ -543,7 +582,7 @@ fn upkeep(pool: &Arc<Pool>, now: Instant) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {
                 // `dial` stores any error in the link, so the result is not needed here.
-                drop(pool.dial(&link).await);
+                drop(pool.connection_to(link).await);
             });
         }
     }

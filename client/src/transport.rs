@@ -2,12 +2,16 @@
 
 mod connect;
 mod endpoint;
+pub(crate) mod failure;
+mod resolve;
 pub(crate) mod settings;
 
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
-    connect::{ConnectFailure, connect, connect_any, dialler},
+    connect::{connect, connect_any, dialler},
     endpoint::{EndpointKeys, bind},
+    failure::ConnectFailure,
+    resolve::{DnsFailure, Resolver},
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 

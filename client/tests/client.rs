@@ -6,6 +6,8 @@ mod support;
 
 #[path = "client/backpressure.rs"]
 mod backpressure;
+#[path = "client/connecting.rs"]
+mod connecting;
 #[path = "client/documents.rs"]
 mod documents;
 #[path = "client/many.rs"]

@@ -3,6 +3,7 @@
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
 mod handoff;
+mod host_names;
 mod programs;
 mod redis_documents;
 mod redis_promises;

@@ -125,7 +125,7 @@ export class Nodes {
       return needsTime && isOld ? this.#hello(node, limit, signal) : first;
     });
     this.throwIfSitesDiffer();
-    if (reply === undefined) return broken(silence(limit), { mayBeSent: false });
+    if (reply === undefined) return broken(await this.#silence(node, limit), { mayBeSent: false });
     if ("error" in reply) return { ...reply, doubt: false };
     if (reply.status >= 500 || [408, 421].includes(reply.status)) return { ...refusal(reply), doubt: false };
     // A proxy may pass only the paths of data. The call itself will show what else is wrong.
@@ -177,12 +177,17 @@ export class Nodes {
       exchange.reply.catch(fail).then(report);
       return exchange.cancel;
     }).catch(() => fail(new Error("aborted")));
-    if (reply === undefined) return fail(silence(limit));
+    if (reply === undefined) return fail(await this.#silence(node, limit));
     // Another cluster refuses the token. Its time and its site are not ours.
     if ("error" in reply || reply.status === 401) return reply;
     this.ids.heard(reply.header("x-quorate-time"), sent);
     if (node.isGiven) this.#learnSite(reply.header("x-quorate-site"));
     return reply;
+  }
+
+  async #silence(node: Node, limit: number): Promise<Error> {
+    if (!(await this.#transport).awaitsDns?.(node.url)) return silence(limit);
+    return new Error(`the DNS lookup has not finished in ${Math.round(limit)} ms`);
   }
 
   #learnSite(ofGivenNode: string | undefined): void {

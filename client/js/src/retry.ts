@@ -120,7 +120,8 @@ export function broken(thrown: unknown, { mayBeSent }: { mayBeSent: boolean }): 
     const error = new TlsError("tls", `TLS failed (${why}); ${advice}`, { cause: thrown });
     return { error, doubt: false, retry: "elsewhere" };
   }
-  const error = new UnavailableError("unreachable", why, { cause: thrown });
+  const text = causes.some((cause) => cause?.syscall === "getaddrinfo") ? `DNS lookup failed (${why})` : why;
+  const error = new UnavailableError("unreachable", text, { cause: thrown });
   return { error, doubt: mayBeSent, retry: "always" };
 }
 

@@ -1,19 +1,57 @@
 // The transport of Node.js. Unlike `fetch`, it takes a CA, owns its sockets, and knows whether a request
 // can have left. Idle sockets do not keep the process alive. No other module imports from Node.js.
 
+import dns, { type LookupAddress } from "node:dns";
 import * as http from "node:http";
 import * as https from "node:https";
-import type { Socket } from "node:net";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import type { LookupFunction, Socket } from "node:net";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import type { Exchange, HttpRequest, Reply, Transport } from "./transport.js";
 
 /** Closes idle connections before a proxy does. */
 const IDLE_TIMEOUT = 4_000;
 /** After so many milliseconds without a request, the event loop may have been blocked. */
 const QUIET = 100;
+/** A lookup may take so many milliseconds before the remembered addresses are used. */
+const DNS_HEAD_START = 50;
+
+/** Remembers the addresses of host names for the times when DNS is slow or down. */
+class Resolver {
+  readonly #known = new Map<string, LookupAddress[]>();
+  /** One for each name, because a lookup occupies one of the few threads of Node.js. */
+  readonly #running = new Map<string, Promise<LookupAddress[]>>();
+
+  readonly lookup: LookupFunction = (host, { all, hints }, report) => {
+    this.#resolve(host, hints).then(
+      (found) => (all || !found[0] ? report(null, found) : report(null, found[0].address, found[0].family)),
+      (error) => report(error, []),
+    );
+  };
+
+  isAwaited(host: string): boolean {
+    return this.#running.has(host) && !this.#known.has(host);
+  }
+
+  #resolve(host: string, hints: number | undefined): Promise<LookupAddress[]> {
+    const fresh = this.#running.get(host) ?? this.#ask(host, hints).finally(() => this.#running.delete(host));
+    this.#running.set(host, fresh);
+    const known = this.#known.get(host);
+    return known ? Promise.race([fresh.catch(() => known), sleep(DNS_HEAD_START, known)]) : fresh;
+  }
+
+  async #ask(host: string, hints: number | undefined): Promise<LookupAddress[]> {
+    const found = await new Promise<LookupAddress[]>((resolve, reject) => {
+      dns.lookup(host, { all: true, hints }, (error, found) => (error ? reject(error) : resolve(found)));
+    });
+    this.#known.set(host, found);
+    return found;
+  }
+}
 
 export function overSockets(ca: string | undefined, maxConnections: number): Transport {
-  const options = { keepAlive: true, timeout: IDLE_TIMEOUT, maxFreeSockets: Math.max(maxConnections, 256) };
+  const resolver = new Resolver();
+  const maxFreeSockets = Math.max(maxConnections, 256);
+  const options = { keepAlive: true, timeout: IDLE_TIMEOUT, maxFreeSockets, lookup: resolver.lookup };
   const plain = new http.Agent(options);
   const secure = new https.Agent({ ...options, ca });
   for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", drop));
@@ -50,7 +88,8 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
     };
     return { reply: receive(), mayBeSent: () => isConnected, cancel };
   };
-  return { send, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
+  const awaitsDns = (url: string) => resolver.isAwaited(new URL(url).hostname);
+  return { send, awaitsDns, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
 }
 
 /** Data on an idle socket answers no request: the peer is about to close it. */

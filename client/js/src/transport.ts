@@ -27,6 +27,8 @@ export interface Exchange {
 
 export interface Transport {
   send(request: HttpRequest): Exchange;
+  /** True while the host of `url` has no address and is being looked up. `fetch` cannot tell. */
+  awaitsDns?(url: string): boolean;
   close(): void;
 }
 

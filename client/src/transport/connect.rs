@@ -11,37 +11,17 @@ use std::{
     time::Duration,
 };
 
-use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, TokioRuntime};
-use tokio::{
-    net::{UdpSocket, lookup_host},
-    task::JoinSet,
-    time::timeout,
-};
+use quinn::{ClientConfig, Connection, Endpoint, TokioRuntime};
+use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
-use super::endpoint::{EndpointKeys, bind};
+use super::{
+    endpoint::{EndpointKeys, bind},
+    failure::ConnectFailure,
+    resolve::{DnsFailure, Resolver},
+};
 use crate::tls::SERVER_NAME;
 
 const STAGGER: Duration = Duration::from_millis(250);
-
-/// Why a connection failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectFailure {
-    /// The name cannot be resolved.
-    #[error("cannot resolve {0}: {1}")]
-    Resolve(String, io::Error),
-    /// The name resolves to no address.
-    #[error("{0} has no address")]
-    NoAddress(String),
-    /// The local endpoint cannot dial the address.
-    #[error(transparent)]
-    Dial(#[from] quinn::ConnectError),
-    /// No process listens at the address.
-    #[error(transparent)]
-    Refused(io::Error),
-    /// There was no answer, or the handshake failed.
-    #[error(transparent)]
-    Connection(#[from] ConnectionError),
-}
 
 /// An endpoint that dials IPv6 and IPv4 addresses, and accepts no connections.
 pub fn dialler() -> io::Result<Endpoint> {
@@ -55,21 +35,34 @@ pub fn dialler() -> io::Result<Endpoint> {
 }
 
 /// Connects to `HOST:PORT`, using the first of its addresses that answers. The caller sets a
-/// timeout.
+/// timeout, which [`ConnectFailure::timed_out`] explains.
 pub async fn connect(
     endpoint: &Endpoint,
     config: &ClientConfig,
     address: &str,
 ) -> Result<Connection, ConnectFailure> {
-    let found = lookup_host(address).await;
-    let found = found.map_err(|error| ConnectFailure::Resolve(address.to_owned(), error))?;
-    connect_any(endpoint, config, found)
-        .await
-        .unwrap_or_else(|| Err(ConnectFailure::NoAddress(address.to_owned())))
+    let resolver = Resolver::system();
+    let mut found = resolver.resolve(address).await;
+    loop {
+        let addresses = found.addresses.clone().into_iter();
+        // A slow lookup may show meanwhile that the remembered addresses are outdated.
+        let dialled = tokio::select! {
+            biased;
+            Some(moved) = resolver.until_moved(address, &found.addresses) => {
+                found = moved;
+                continue;
+            }
+            dialled = connect_any(endpoint, config, addresses) => dialled,
+        };
+        let no_address = || Err(DnsFailure::Failed("it has no address".to_owned()).into());
+        return dialled
+            .unwrap_or_else(no_address)
+            .map_err(|failure| failure.given(found));
+    }
 }
 
-/// Connects to the first address that answers. `None` if there are no addresses; if all fail, the
-/// last error.
+/// Connects to the first address that answers. `None` if there are no addresses. If all fail, returns the
+/// most informative error.
 pub async fn connect_any(
     endpoint: &Endpoint,
     config: &ClientConfig,
@@ -87,7 +80,7 @@ pub async fn connect_any(
                 tokio::select! {
                     biased;
                     connected = connecting => Ok(connected?),
-                    why = refusal(address) => Err(ConnectFailure::Refused(why)),
+                    () = refusal(address) => Err(ConnectFailure::Refused),
                 }
             });
         } else if tries.is_empty() {
@@ -95,7 +88,13 @@ pub async fn connect_any(
         }
         match timeout(STAGGER, tries.join_next()).await {
             Ok(Some(Ok(Ok(connection)))) => return Some(Ok(connection)),
-            Ok(Some(Ok(Err(error)))) => failure = Some(error),
+            Ok(Some(Ok(Err(error)))) => {
+                let has_responded = matches!(failure, Some(ConnectFailure::Connection(_)));
+                let was_dialled = !matches!(error, ConnectFailure::NoIpv6(_));
+                if failure.is_none() || was_dialled && !has_responded {
+                    failure = Some(error);
+                }
+            }
             // Go on to the next address: this one has not answered yet, or its task panicked.
             Ok(Some(Err(_)) | None) | Err(_) => {}
         }
@@ -104,7 +103,7 @@ pub async fn connect_any(
 
 /// Completes only when the host reports that no process listens at the address. The system reports
 /// this to connected sockets only. QUIC's socket is not connected, so its handshake would time out.
-async fn refusal(address: SocketAddr) -> io::Error {
+async fn refusal(address: SocketAddr) {
     let ask = async {
         let any = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
@@ -118,7 +117,7 @@ async fn refusal(address: SocketAddr) -> io::Error {
         socket.recv(&mut [0]).await
     };
     match ask.await {
-        Err(why) if why.kind() == io::ErrorKind::ConnectionRefused => why,
+        Err(why) if why.kind() == io::ErrorKind::ConnectionRefused => {}
         Ok(_) | Err(_) => pending().await,
     }
 }

@@ -1,5 +1,6 @@
 //! Starts and stops a node: opens its data directory, and connects the layers below.
 
+mod addresses;
 mod bootstrap;
 mod open;
 mod record;

@@ -100,7 +100,7 @@ impl ConnectTarget {
             let mut failure = Failure::from(Error::from(error));
             if is_unreachable {
                 let advice = "check that the nodes are running and that these addresses are \
-                    correct";
+                    correct; if DNS or the nodes are slow, raise --timeout";
                 failure.advice = Some(advice.to_owned());
             }
             failure

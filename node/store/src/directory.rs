@@ -38,7 +38,7 @@ const OWN_FILES: [&str; 9] = [
     "lock",
     "lost+found",
     "mark",
-    "net.keys",
+    "net.",
 ];
 
 /// Why a data directory cannot be used. Nothing in it was changed.

@@ -244,13 +244,7 @@ impl Dev {
     pub fn ok(&self, args: &[&str]) -> Ended {
         let mut command = self.command(args);
         command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
-        // The limit for opening a connection is fixed. Exit code 5 means that nothing was applied.
-        let ended = wait_until("the command has connected", || {
-            let ended = ended(&command.output().unwrap());
-            let is_late =
-                ended.exit == 5 && ended.json.to_string().contains("no connection within");
-            if is_late { Err(ended) } else { Ok(ended) }
-        });
+        let ended = ended(&command.output().unwrap());
         assert_eq!(ended.exit, 0, "{args:?}: {}", ended.json);
         ended
     }

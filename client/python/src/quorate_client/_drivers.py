@@ -6,12 +6,12 @@ Functions of the standard library are looked up at each use, because gevent may 
 import asyncio
 import os
 import select
-import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
 from typing import TypeVar
 
+from ._dns import look_up
 from ._steps import Emit, Pause, Poll, Signal, Step, Steps, Stream
 
 T = TypeVar("T")
@@ -67,10 +67,7 @@ def _block(step: Step) -> object:
     elif isinstance(step, Pause):
         _pause(step.seconds, step.until or Signal())
     else:
-        try:
-            return socket.getaddrinfo(step.host, step.port, type=socket.SOCK_STREAM)
-        except OSError as error:
-            return error
+        return look_up(step.host, step.port)
     return None
 
 
@@ -106,7 +103,7 @@ async def _suspend(step: Step) -> object:
     else:
         try:
             async with asyncio.timeout(step.seconds):
-                return await loop.getaddrinfo(step.host, step.port, type=socket.SOCK_STREAM)
+                return await loop.run_in_executor(None, look_up, step.host, step.port)
         except OSError as error:
             return error
     return None

@@ -4,7 +4,6 @@ A connection belongs to no thread or event loop. TLS runs in memory, so closing 
 a forked process can close its copy without harm to the parent.
 """
 
-import ipaddress
 import os
 import socket
 import ssl
@@ -16,8 +15,9 @@ from urllib.parse import quote, urlsplit
 
 import httptools
 
+from ._dns import resolve
 from ._errors import InvalidArgument
-from ._steps import Poll, Resolve, Steps, Timer
+from ._steps import Poll, Steps, Timer
 
 _READ_BYTES = 64 << 10
 
@@ -82,7 +82,7 @@ class Connection:
     idle_since = 0.0
 
     def open(self, address: Address, tls: ssl.SSLContext | None, deadline: Deadline) -> Steps[None]:
-        targets = yield from _resolve(address, deadline)
+        targets = yield from resolve(address.host, address.port, deadline.timer, deadline.left() / 2)
         while True:
             share = Deadline(deadline.timer, deadline.left() / len(targets))
             try:
@@ -206,13 +206,3 @@ class Connection:
         elif not chunks or b"content-length" in headers or b"transfer-encoding" in headers:
             raise ConnectionError("the connection was closed before the end of the response")
         return Reply(status, headers, b"".join(chunks))
-
-
-def _resolve(address: Address, deadline: Deadline) -> Steps[list[tuple[int, Any]]]:
-    with suppress(ValueError):
-        family = socket.AF_INET if ipaddress.ip_address(address.host).version == 4 else socket.AF_INET6
-        return [(family, (address.host, address.port))]
-    found = yield from deadline.timer.wait(Resolve(deadline.left() / 2, address.host, address.port))
-    if isinstance(found, OSError):
-        raise found
-    return [(family, target) for family, *_, target in found]

@@ -43,7 +43,7 @@ class Poll:
 
 @dataclass(slots=True)
 class Resolve:
-    """Looks up a host name. The result is that of `getaddrinfo`, or its error."""
+    """Looks up a host name. The result is that of `_dns.look_up`."""
 
     seconds: float
     host: str

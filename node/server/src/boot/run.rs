@@ -29,6 +29,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    addresses,
     open::{self, Booted},
     record::MembershipFile,
     reload::{self, Reload},
@@ -49,7 +50,7 @@ use crate::{
         buffers::Buffers,
         frames::quic_close_code,
         link::{Link, REDIALS_MAX},
-        listener::BACKLOG,
+        listener,
     },
     observe::{metrics::Metrics, telemetry, traces},
     os::{clock::Clock, random},
@@ -124,6 +125,7 @@ enum ProcessUse {
 
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
+    addresses::load(&config.data_dir);
     let booted = open::boot(config, clock, || {
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
@@ -174,17 +176,17 @@ impl Sockets {
                 source,
             }
         };
-        let parse = |address: &str| address.parse::<SocketAddr>().map_err(std::io::Error::other);
+        let parse = |address: &str| {
+            let parsed = address.parse::<SocketAddr>();
+            parsed
+                .map(listener::bindable)
+                .map_err(std::io::Error::other)
+        };
         let quic = parse(&config.listen)
             .and_then(transport::bind)
             .map_err(refused(&config.listen, "listen"))?;
         let listen = |address: &String, key| {
-            let listener = parse(address).and_then(|address| {
-                let listener = TcpListener::bind(address)?;
-                socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
-                listener.set_nonblocking(true)?;
-                Ok(listener)
-            });
+            let listener = parse(address).and_then(listener::bind);
             listener.map_err(refused(address, key))
         };
         Ok(Self {
@@ -266,6 +268,8 @@ async fn run_node(
             tasks.spawn(reload.run(ended.clone()));
         }
     }
+    let saving = addresses::keep_saved(config.data_dir.clone());
+    tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
     let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
     tracing::info!(

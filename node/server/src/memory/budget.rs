@@ -181,19 +181,30 @@ impl MemoryBudget {
 }
 
 /// Returns the memory of this machine, or the limit of this process's cgroup if that is lower. `None`
-/// on a system without `/proc`.
+/// if the system reveals neither.
 pub(crate) fn available_memory() -> Option<u64> {
-    available_memory_at(Path::new("/"))
+    // A sandbox may hide `/proc/meminfo`, as the packaged systemd unit does. The file still counts, because
+    // some containers show their limit only there.
+    #[cfg(target_os = "linux")]
+    let physical = nix::sys::sysinfo::sysinfo()
+        .ok()
+        .map(|info| info.ram_total());
+    #[cfg(not(target_os = "linux"))]
+    let physical = None;
+    available_memory_at(Path::new("/"), physical)
 }
 
-fn available_memory_at(root: &Path) -> Option<u64> {
+fn available_memory_at(root: &Path, physical: Option<u64>) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = read(&root.join("proc/meminfo")).lines().find_map(|line| {
         let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
         Some(kib.trim().parse::<u64>().ok()? << 10)
     });
     let mut limits = Vec::from_iter(machine);
-    for line in read(&root.join("proc/self/cgroup")).lines() {
+    limits.extend(physical);
+    let groups = read(&root.join("proc/self/cgroup"));
+    // The root groups apply even if all of `/proc` is hidden.
+    for line in groups.lines().chain(["0::/", "0:memory:/"]) {
         let (mount, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             // Version 2 names no controllers.
             [_, "", group] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
@@ -248,13 +259,23 @@ mod tests {
     }
 
     #[test]
+    fn the_machine_and_the_container_count_without_proc() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(available_memory_at(root.path(), Some(GIB)), Some(GIB));
+        let group = root.path().join("sys/fs/cgroup");
+        fs::create_dir_all(&group).unwrap();
+        fs::write(group.join("memory.max"), "700\n").unwrap();
+        assert_eq!(available_memory_at(root.path(), Some(GIB)), Some(700));
+    }
+
+    #[test]
     fn the_lowest_limit_of_the_machine_and_all_enclosing_cgroups_counts() {
         let root = tempfile::tempdir().unwrap();
         let after = |file: &str, text: &str| {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-            available_memory_at(root.path())
+            available_memory_at(root.path(), None)
         };
         let groups = "4:cpu,memory:/old/node\n1:cpu:/other\n0::/new/node\n";
         assert_eq!(after("proc/self/cgroup", groups), None);

@@ -12,6 +12,7 @@
 //! out again, and keep it overloaded for good.
 
 use std::{
+    net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -23,7 +24,7 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, close, connect},
+    transport::{ConnectFailure, Resolver, close, connect},
 };
 use quorate_core::message::{Class, Message, batch, wire};
 use quorate_ring::Member;
@@ -80,6 +81,8 @@ pub(crate) struct Link {
     published: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
+    /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
+    seen_at: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
     failure: Mutex<Option<(Instant, String)>>,
     /// True if there was a message to send since the link has last looked.
@@ -108,8 +111,6 @@ enum DialError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Credential(#[from] BadCredential),
-    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    Silent,
 }
 
 impl Link {
@@ -133,6 +134,7 @@ impl Link {
             published: SendQueue::new(buffers.relay.sub_pool(SEND_QUEUE_PARTS)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
+            seen_at: Mutex::new(None),
             failure: Mutex::new(None),
             is_used: AtomicBool::new(false),
             used: Notify::new(),
@@ -352,7 +354,9 @@ impl Link {
     }
 
     /// Tries a failed link again at once, because the peer has just connected to this node.
-    pub(crate) fn reconnect_now(&self) {
+    pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
+        from.set_ip(from.ip().to_canonical());
+        *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_used();
         }
@@ -446,8 +450,15 @@ impl Link {
         &self,
         endpoint: &Endpoint,
     ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+        // While DNS is down, this is the only way to find a peer that is new or has moved.
+        let seen_at = *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(seen_at) = seen_at.filter(|_| self.last_connect_error().is_some()) {
+            Resolver::system().suggest(&self.address, seen_at);
+        }
+        let mut opened = None;
         let dialled = async {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
+            opened = Some(connection.clone());
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = Frames::new(recv);
             frames
@@ -464,11 +475,13 @@ impl Link {
             }
             sleep(HANDSHAKE_TIMEOUT.saturating_sub(QUEUE_TIMEOUT)).await;
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             dialled = dialled => dialled,
-            () = silence => Err(DialError::Silent),
-        }
+            () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
+        };
+        let rejection = opened.as_ref().and_then(ConnectFailure::rejection);
+        rejection.map_or(result, |why| Err(why.into()))
     }
 
     /// Sends the link's buffered messages to the peer until the connection ends. Returns why it has failed,

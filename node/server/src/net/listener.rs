@@ -1,7 +1,12 @@
 //! Accepts TCP connections, for HTTP and for Redis clients.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
+use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
     time::sleep,
@@ -19,6 +24,30 @@ pub(crate) const BACKLOG: u16 = u16::MAX;
 /// more for so long that a client that reads slowly looks like one that has stopped.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 128 << 10;
+
+/// Replaces `[::]`, which stands for all IPv6 and IPv4 addresses, by `0.0.0.0` if the kernel lacks IPv6.
+pub(crate) fn bindable(address: SocketAddr) -> SocketAddr {
+    if address.ip() == Ipv6Addr::UNSPECIFIED
+        && Socket::new(Domain::IPV6, Type::DGRAM, None).is_err()
+    {
+        (Ipv4Addr::UNSPECIFIED, address.port()).into()
+    } else {
+        address
+    }
+}
+
+/// Opens a non-blocking listener. `[::]` includes IPv4, whatever the system's default is.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG.into())?;
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
 
 /// Returns the next connection and its client's address, once the port has a socket for it. Cancel-safe.
 pub(crate) async fn accept(

@@ -284,7 +284,7 @@ impl QuicAcceptor {
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
-        link.reconnect_now();
+        link.reconnect_now(connection.remote_address());
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
         set_receive_window(connection, self.host.buffers.budget.peer_window(peers));

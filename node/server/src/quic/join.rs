@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, close, connect, dialler},
+    transport::{ConnectFailure, Resolver, close, connect, dialler},
 };
 use quorate_core::{
     cluster::pending::{MemberRecord, Welcome},
@@ -71,8 +71,6 @@ enum AskError {
     Answer(#[from] quorate_wire::DecodeError),
     #[error("{}", .0.message)]
     Refused(ErrorBody),
-    #[error("no response")]
-    Silent,
 }
 
 impl AskError {
@@ -91,8 +89,7 @@ impl AskError {
             | Self::Connect(_)
             | Self::Handshake(_)
             | Self::Write(_)
-            | Self::Answer(_)
-            | Self::Silent => false,
+            | Self::Answer(_) => false,
         }
     }
 }
@@ -159,10 +156,13 @@ impl Joiner {
         credentials: &Credentials,
         address: &str,
     ) -> Result<(User, Welcome), AskError> {
+        // A slow lookup must not use up the time for the handshake.
+        let resolved = Resolver::system().until_known(address).await;
+        resolved.map_err(ConnectFailure::Dns)?;
         let asked = Box::pin(self.exchange_join_frames(credentials, address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
-            .unwrap_or(Err(AskError::Silent))
+            .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
     }
 
     async fn exchange_join_frames(
@@ -185,7 +185,11 @@ impl Joiner {
         let cluster = credentials.identity().cluster;
         let mut hello = Hello::new(cluster, &self.me.name, 0);
         hello.joins = true;
-        frames.send_hello(&mut send, &hello, cluster).await?;
+        let greeted = frames.send_hello(&mut send, &hello, cluster).await;
+        if let Some(rejection) = ConnectFailure::rejection(&connection) {
+            return Err(rejection.into());
+        }
+        greeted?;
         write_frame(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
         let answer = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"answered");

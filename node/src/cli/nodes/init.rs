@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -70,7 +70,8 @@ impl Founder {
         let (host, port) = host_and_port(parts.next().unwrap_or_default())?;
         let ip = host.parse::<IpAddr>().ok();
         // A host name may stand for an address that the machine does not have, so listen on all.
-        let listen = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
+        // `[::]` includes IPv4.
+        let listen = SocketAddr::new(ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)), port);
         let (name, address) = if ip.is_some() {
             (format!("n{number}"), listen.to_string())
         } else {
@@ -337,10 +338,10 @@ mod tests {
                 "db.example:7500",
                 "db",
                 "db.example:7500",
-                "0.0.0.0:7500",
+                "[::]:7500",
                 8500,
             ),
-            ("db,zone=a,name=x", "x", "db:7400", "0.0.0.0:7400", 8400),
+            ("db,zone=a,name=x", "x", "db:7400", "[::]:7400", 8400),
         ] {
             let node = Founder::parse(text, 2).unwrap();
             assert_eq!((&*node.member.name, &*node.member.address), (name, address));

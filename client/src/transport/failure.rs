@@ -1,0 +1,139 @@
+//! Explains why a connection could not be opened, by naming the likely cause.
+
+use std::net::SocketAddr;
+
+use quinn::{Connection, ConnectionError};
+use quinn_proto::TransportErrorCode;
+use rustls::AlertDescription;
+
+use super::{
+    close,
+    resolve::{DnsFailure, Resolution, Resolver},
+};
+
+/// Why a connection failed. The messages do not repeat the address that was dialled.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectFailure {
+    /// The name has no known address.
+    #[error(transparent)]
+    Dns(#[from] DnsFailure),
+    /// DNS is not working, and the remembered addresses have failed. They may be another host's by now.
+    #[error("{0}, and the last known address failed: {1}")]
+    Remembered(DnsFailure, Box<Self>),
+    /// An endpoint with an IPv4 socket was asked to dial an IPv6 address.
+    #[error("cannot reach {0} from an IPv4 socket: enable IPv6, and let nodes listen on [::]")]
+    NoIpv6(SocketAddr),
+    /// The local endpoint cannot dial the address.
+    #[error(transparent)]
+    Dial(quinn::ConnectError),
+    /// The host reports that the port is closed.
+    #[error("connection refused (the node is not running, or a firewall rejects UDP)")]
+    Refused,
+    /// No packet came back in time. QUIC cannot tell these causes apart.
+    #[error(
+        "no response (the node is down or overloaded, UDP is blocked, or the MTU is below 1280)"
+    )]
+    Silent,
+    /// The handshake failed.
+    #[error("{}", describe(.0))]
+    Connection(ConnectionError),
+}
+
+impl ConnectFailure {
+    /// Returns the likely reason why an attempt to connect to `HOST:PORT` has timed out.
+    #[must_use]
+    pub fn timed_out(address: &str) -> Self {
+        Self::Silent.given(Resolver::system().current(address))
+    }
+
+    /// Returns the failure if the peer has closed `connection` because of this side's certificate. In
+    /// TLS 1.3, that happens after the dialling side has completed its handshake.
+    #[must_use]
+    pub fn rejection(connection: &Connection) -> Option<Self> {
+        let why = connection.close_reason()?;
+        rejection_reason(&why).map(|_| Self::Connection(why))
+    }
+
+    /// Blames DNS as well, unless it has confirmed the addresses.
+    pub(super) fn given(self, found: Resolution) -> Self {
+        match found.failure {
+            None => self,
+            Some(dns) if found.addresses.is_empty() => Self::Dns(dns),
+            Some(dns) => Self::Remembered(dns, Box::new(self)),
+        }
+    }
+}
+
+impl From<ConnectionError> for ConnectFailure {
+    fn from(error: ConnectionError) -> Self {
+        if error == ConnectionError::TimedOut {
+            Self::Silent
+        } else {
+            Self::Connection(error)
+        }
+    }
+}
+
+impl From<quinn::ConnectError> for ConnectFailure {
+    fn from(error: quinn::ConnectError) -> Self {
+        if let quinn::ConnectError::InvalidRemoteAddress(address @ SocketAddr::V6(_)) = error {
+            Self::NoIpv6(address)
+        } else {
+            Self::Dial(error)
+        }
+    }
+}
+
+/// TLS alerts are transport errors with these numbers (RFC 9001, section 4.8).
+pub(crate) fn is_tls_alert(code: TransportErrorCode) -> bool {
+    (0x100..0x200).contains(&u64::from(code))
+}
+
+/// Whether the error is the TLS alert for a certificate outside its period of validity.
+pub(crate) fn is_expiry_alert(code: TransportErrorCode) -> bool {
+    code == TransportErrorCode::crypto(AlertDescription::CertificateExpired.into())
+}
+
+fn rejection_reason(error: &ConnectionError) -> Option<String> {
+    let reason = if let ConnectionError::ConnectionClosed(remote) = error {
+        is_tls_alert(remote.error_code).then_some(&remote.reason)
+    } else if let ConnectionError::ApplicationClosed(remote) = error {
+        (remote.error_code == close::ACCESS_ENDED.into()).then_some(&remote.reason)
+    } else {
+        None
+    };
+    Some(String::from_utf8_lossy(reason?).escape_debug().to_string())
+}
+
+pub(crate) fn describe(error: &ConnectionError) -> String {
+    if let ConnectionError::TransportError(local) = error
+        && is_expiry_alert(local.code)
+    {
+        "the node's certificate has expired or is not yet valid: check the clocks, and renew it with \
+         `quorate tls renew`"
+            .to_owned()
+    } else if let Some(reason) = rejection_reason(error) {
+        format!("the peer rejected the connecting node's certificate ({reason})")
+    } else {
+        error.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_is_blamed_on_dns_or_on_the_network_or_on_both() {
+        let blames = |found: &Resolution| {
+            let text = ConnectFailure::Silent.given(found.clone()).to_string();
+            ["DNS", "UDP"].map(|cause| text.contains(cause))
+        };
+        let mut found = Resolver::system().current("10.0.0.1:7400");
+        assert_eq!(blames(&found), [false, true]);
+        found.failure = Some(DnsFailure::Slow);
+        assert_eq!(blames(&found), [true, true]);
+        found.addresses.clear();
+        assert_eq!(blames(&found), [true, false]);
+    }
+}

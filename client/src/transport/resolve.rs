@@ -1,0 +1,276 @@
+//! Resolves host names, and remembers their addresses for the times when DNS is slow or down.
+//!
+//! A remembered address never expires, because a wrong one is harmless: nodes are identified by their
+//! certificates. Each successful lookup replaces it.
+//!
+//! A lookup cannot be cancelled, and may block for many seconds. It therefore runs on a detached thread,
+//! which delays neither a runtime's shutdown nor the exit of the process. A name has one lookup at a time,
+//! and a result that is too late for one connection attempt serves the next.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{SocketAddr, ToSocketAddrs as _},
+    num::NonZeroUsize,
+    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+use lru::LruCache;
+use tokio::{sync::watch, time::timeout};
+
+/// How many names are remembered. The least recently used one is forgotten first.
+const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
+/// How many of a name's addresses are kept when another one is suggested.
+const KEPT_MAX: usize = 7;
+/// How long a lookup may take before remembered addresses are used.
+const HEAD_START: Duration = Duration::from_millis(50);
+/// How long the result of a lookup is reused.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// Why DNS has not provided an address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DnsFailure {
+    /// The lookup is still running.
+    #[error("the DNS lookup has not finished (a name server is slow or down)")]
+    Slow,
+    /// The lookup has failed for this reason.
+    #[error("DNS cannot resolve the host name ({0})")]
+    Failed(String),
+}
+
+/// What is known about one `HOST:PORT`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Resolution {
+    pub(super) addresses: Vec<SocketAddr>,
+    /// The outcome of the latest lookup. If this is set, `addresses` may be empty or outdated.
+    pub(super) failure: Option<DnsFailure>,
+    /// When a lookup last ended.
+    ended: Option<Instant>,
+}
+
+impl Resolution {
+    fn is_pending(&self) -> bool {
+        self.failure == Some(DnsFailure::Slow)
+    }
+
+    /// Ignores the order, which name servers rotate.
+    fn differs_from(&self, addresses: &[SocketAddr]) -> bool {
+        self.addresses.iter().collect::<BTreeSet<_>>() != addresses.iter().collect()
+    }
+}
+
+type Names = LruCache<String, watch::Sender<Resolution>>;
+type LookUp = fn(&str) -> io::Result<Vec<SocketAddr>>;
+
+/// A cache in front of the system's resolver. All names have the form `HOST:PORT`.
+#[derive(Debug)]
+pub struct Resolver {
+    names: Mutex<Names>,
+    changes: watch::Sender<()>,
+    look_up: LookUp,
+}
+
+impl Resolver {
+    /// Returns the resolver that all connections of this process use.
+    #[must_use]
+    pub fn system() -> &'static Self {
+        static SYSTEM: LazyLock<Resolver> =
+            LazyLock::new(|| Resolver::new(|name| Ok(name.to_socket_addrs()?.collect())));
+        &SYSTEM
+    }
+
+    fn new(look_up: LookUp) -> Self {
+        Self {
+            names: Mutex::new(LruCache::new(NAMES_MAX)),
+            changes: watch::Sender::new(()),
+            look_up,
+        }
+    }
+
+    /// Returns the remembered addresses of all names.
+    #[must_use]
+    pub fn remembered(&self) -> BTreeMap<String, Vec<SocketAddr>> {
+        self.names()
+            .iter()
+            .map(|(name, entry)| (name.clone(), entry.borrow().addresses.clone()))
+            .collect()
+    }
+
+    /// Returns a channel that signals each change of [`remembered`](Self::remembered).
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Adds an address that is tried last, until a lookup of `name` succeeds. Does nothing if the latest
+    /// lookup has succeeded, or if `name` is an IP address.
+    pub fn suggest(&self, name: &str, address: SocketAddr) {
+        let Some(entry) = self.entry(name) else {
+            return;
+        };
+        let is_added = entry.send_if_modified(|known| {
+            let is_confirmed = known.ended.is_some() && known.failure.is_none();
+            if is_confirmed || known.addresses.contains(&address) {
+                return false;
+            }
+            known.addresses.truncate(KEPT_MAX);
+            known.addresses.push(address);
+            true
+        });
+        if is_added {
+            self.changes.send_replace(());
+        }
+    }
+
+    /// Waits until `name` has an address, for as long as the system's resolver takes.
+    ///
+    /// # Errors
+    ///
+    /// If the lookup fails and no address is remembered.
+    pub async fn until_known(&self, name: &str) -> Result<(), DnsFailure> {
+        let found = self.resolve(name).await;
+        let failure = found.failure.filter(|_| found.addresses.is_empty());
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Looks `name` up. Waits at most [`HEAD_START`] if an address is remembered.
+    pub(super) async fn resolve(&self, name: &str) -> Resolution {
+        if let Some(entry) = self.entry(name) {
+            self.refresh(name, &entry);
+            let mut updates = entry.subscribe();
+            drop(timeout(HEAD_START, updates.wait_for(|known| !known.is_pending())).await);
+            let is_usable = |known: &Resolution| !known.is_pending() || !known.addresses.is_empty();
+            if let Ok(known) = updates.wait_for(is_usable).await {
+                return known.clone();
+            }
+        }
+        self.current(name)
+    }
+
+    /// Returns what is known about `name`, without a lookup.
+    pub(super) fn current(&self, name: &str) -> Resolution {
+        match self.entry(name) {
+            Some(entry) => entry.borrow().clone(),
+            None => Resolution {
+                addresses: name.parse::<SocketAddr>().into_iter().collect(),
+                ..Resolution::default()
+            },
+        }
+    }
+
+    /// Waits until `name` has other addresses than `old`. Returns `None` at once for an IP address.
+    pub(super) async fn until_moved(&self, name: &str, old: &[SocketAddr]) -> Option<Resolution> {
+        let mut updates = self.entry(name)?.subscribe();
+        let moved = updates.wait_for(|known| known.differs_from(old)).await;
+        moved.ok().as_deref().cloned()
+    }
+
+    /// Starts a lookup, unless one is running or has just ended.
+    fn refresh(&self, name: &str, entry: &watch::Sender<Resolution>) {
+        let is_due = entry.send_if_modified(|known| {
+            if known.is_pending() || known.ended.is_some_and(|at| at.elapsed() < FRESH_FOR) {
+                return false;
+            }
+            known.failure = Some(DnsFailure::Slow);
+            true
+        });
+        if !is_due {
+            return;
+        }
+        let lookup = {
+            let name = name.to_owned();
+            let entry = entry.clone();
+            let changes = self.changes.clone();
+            let look_up = self.look_up;
+            move || record(look_up(&name), &entry, &changes)
+        };
+        if let Err(error) = thread::Builder::new().name("dns".to_owned()).spawn(lookup) {
+            record(Err(error), entry, &self.changes);
+        }
+    }
+
+    /// Finds or creates the entry of a name. An IP address has none.
+    fn entry(&self, name: &str) -> Option<watch::Sender<Resolution>> {
+        let new = || watch::Sender::new(Resolution::default());
+        let is_name = name.parse::<SocketAddr>().is_err();
+        is_name.then(|| self.names().get_or_insert(name.to_owned(), new).clone())
+    }
+
+    fn names(&self) -> MutexGuard<'_, Names> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn record(
+    result: io::Result<Vec<SocketAddr>>,
+    entry: &watch::Sender<Resolution>,
+    changes: &watch::Sender<()>,
+) {
+    entry.send_modify(|known| {
+        known.ended = Some(Instant::now());
+        match result {
+            Ok(addresses) => {
+                if known.differs_from(&addresses) {
+                    changes.send_replace(());
+                }
+                known.addresses = addresses;
+                known.failure = None;
+            }
+            Err(error) => {
+                let text = error.to_string();
+                let why = text.trim_start_matches("failed to lookup address information: ");
+                known.failure = Some(DnsFailure::Failed(why.to_owned()));
+            }
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const NAME: &str = "db:7400";
+
+    fn address(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 7400))
+    }
+
+    #[tokio::test]
+    async fn a_slow_lookup_outlives_its_caller_and_replaces_the_remembered_address() {
+        static RESPONSE: Barrier = Barrier::new(2);
+        let resolver = Resolver::new(|_| {
+            RESPONSE.wait();
+            Ok(vec![address(2)])
+        });
+        assert!(resolver.resolve(NAME).now_or_never().is_none());
+        resolver.suggest(NAME, address(1));
+        let old = resolver.resolve(NAME).await;
+        assert_eq!(old.addresses, [address(1)]);
+        assert_eq!(old.failure, Some(DnsFailure::Slow));
+
+        let changes = resolver.changes();
+        RESPONSE.wait();
+        let new = resolver.until_moved(NAME, &old.addresses).await.unwrap();
+        assert_eq!(new.failure, None);
+        assert!(changes.has_changed().unwrap());
+        resolver.suggest(NAME, address(3));
+        assert_eq!(resolver.remembered()[NAME], [address(2)]);
+    }
+
+    #[tokio::test]
+    async fn a_failed_lookup_matters_only_without_a_remembered_address() {
+        let resolver = Resolver::new(|_| Err(io::Error::other("down")));
+        let failure = DnsFailure::Failed("down".to_owned());
+        assert_eq!(resolver.until_known("other:1").await, Err(failure));
+        resolver.suggest(NAME, address(1));
+        for name in [NAME, "10.0.0.1:7400"] {
+            assert_eq!(resolver.resolve(name).await.addresses, [address(1)]);
+        }
+    }
+}
