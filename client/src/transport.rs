@@ -6,6 +6,8 @@ pub(crate) mod failure;
 mod resolve;
 pub(crate) mod settings;
 
+use quinn::{Connection, ConnectionError};
+
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
     connect::{connect, connect_any, dialler},
@@ -14,6 +16,18 @@ pub use self::{
     resolve::{DnsFailure, Resolver},
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
+
+/// Returns the failure if the peer has closed `connection` because of this side's certificate. In TLS 1.3,
+/// that happens after the dialling side has completed its handshake.
+#[must_use]
+pub fn rejection(connection: &Connection) -> Option<ConnectFailure> {
+    let why = connection.close_reason()?;
+    let is_invalid = matches!(&why, ConnectionError::ConnectionClosed(remote)
+        if failure::is_tls_alert(remote.error_code));
+    let is_revoked = matches!(&why, ConnectionError::ApplicationClosed(remote)
+        if remote.error_code == close::ACCESS_ENDED.into());
+    (is_invalid || is_revoked).then_some(ConnectFailure::Connection(why))
+}
 
 /// Codes that tell the peer why a connection was closed.
 pub mod close {

@@ -2,14 +2,11 @@
 
 use std::net::SocketAddr;
 
-use quinn::{Connection, ConnectionError};
+use quinn::ConnectionError;
 use quinn_proto::TransportErrorCode;
 use rustls::AlertDescription;
 
-use super::{
-    close,
-    resolve::{DnsFailure, Resolution, Resolver},
-};
+use super::resolve::{DnsFailure, Resolution, Resolver};
 
 /// Why a connection failed. The messages do not repeat the address that was dialled.
 #[derive(Debug, thiserror::Error)]
@@ -44,14 +41,6 @@ impl ConnectFailure {
     #[must_use]
     pub fn timed_out(address: &str) -> Self {
         Self::Silent.given(Resolver::system().current(address))
-    }
-
-    /// Returns the failure if the peer has closed `connection` because of this side's certificate. In
-    /// TLS 1.3, that happens after the dialling side has completed its handshake.
-    #[must_use]
-    pub fn rejection(connection: &Connection) -> Option<Self> {
-        let why = connection.close_reason()?;
-        rejection_reason(&why).map(|_| Self::Connection(why))
     }
 
     /// Blames DNS as well, unless it has confirmed the addresses.
@@ -94,17 +83,7 @@ pub(crate) fn is_expiry_alert(code: TransportErrorCode) -> bool {
     code == TransportErrorCode::crypto(AlertDescription::CertificateExpired.into())
 }
 
-fn rejection_reason(error: &ConnectionError) -> Option<String> {
-    let reason = if let ConnectionError::ConnectionClosed(remote) = error {
-        is_tls_alert(remote.error_code).then_some(&remote.reason)
-    } else if let ConnectionError::ApplicationClosed(remote) = error {
-        (remote.error_code == close::ACCESS_ENDED.into()).then_some(&remote.reason)
-    } else {
-        None
-    };
-    Some(String::from_utf8_lossy(reason?).escape_debug().to_string())
-}
-
+/// Rewords the errors that concern certificates.
 pub(crate) fn describe(error: &ConnectionError) -> String {
     if let ConnectionError::TransportError(local) = error
         && is_expiry_alert(local.code)
@@ -112,7 +91,10 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         "the node's certificate has expired or is not yet valid: check the clocks, and renew it with \
          `quorate tls renew`"
             .to_owned()
-    } else if let Some(reason) = rejection_reason(error) {
+    } else if let ConnectionError::ConnectionClosed(remote) = error
+        && is_tls_alert(remote.error_code)
+    {
+        let reason = remote.reason.escape_ascii();
         format!("the peer rejected the connecting node's certificate ({reason})")
     } else {
         error.to_string()

@@ -21,22 +21,29 @@ fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
     let dev = Dev::idle();
     let name = |n| format!("db{n}.invalid:{}", dev.ports.quic(n).port());
     let founder = |n| format!("{},http={}", name(n), dev.ports.http(n).port());
-    dev.ok(&["init", &founder(1), &founder(2), "--out", "quorate-dev"]);
+    dev.ok(&["init", &founder(1), &founder(2)]);
+    let path = |name| dev.dir.path().join("cluster").join(name);
     let line = |n| format!("{} {}\n", name(n), dev.address(n));
-    fs::create_dir(dev.path("db1/data")).unwrap();
+    fs::create_dir(path("db1/data")).unwrap();
     let saved = format!("not an address\n{}", line(2));
-    fs::write(dev.path("db1/data/net.addresses"), saved).unwrap();
+    fs::write(path("db1/data/net.addresses"), saved).unwrap();
 
     let _nodes = [1, 2].map(|n| {
-        let mut serve = dev.plain(&["serve", "--config", &format!("quorate-dev/db{n}/node.toml")]);
+        let mut serve = dev.plain(&["serve", "--config", &format!("cluster/db{n}/node.toml")]);
         Running(serve.stderr(Stdio::null()).spawn().unwrap())
     });
     wait_until("db2 has saved the address from which db1 connects", || {
-        fs::read_to_string(dev.path("db2/data/net.addresses")).is_ok_and(|text| text == line(1))
+        fs::read_to_string(path("db2/data/net.addresses")).is_ok_and(|text| text == line(1))
     });
     wait_until("a write reaches both nodes", || {
-        dev.through(2, &["put", "default", "k", "v", "--w", "2"])
-            .exit
-            == 0
+        let put = [
+            "--profile=cluster/client.toml",
+            "put",
+            "default",
+            "k",
+            "v",
+            "--w=2",
+        ];
+        dev.through(2, &put).exit == 0
     });
 }

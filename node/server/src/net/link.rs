@@ -24,7 +24,7 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, Resolver, close, connect},
+    transport::{ConnectFailure, Resolver, close, connect, rejection},
 };
 use quorate_core::message::{Class, Message, batch, wire};
 use quorate_ring::Member;
@@ -480,7 +480,7 @@ impl Link {
             dialled = dialled => dialled,
             () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
         };
-        let rejection = opened.as_ref().and_then(ConnectFailure::rejection);
+        let rejection = opened.as_ref().and_then(rejection);
         rejection.map_or(result, |why| Err(why.into()))
     }
 

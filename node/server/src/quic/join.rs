@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, Resolver, close, connect, dialler},
+    transport::{ConnectFailure, Resolver, close, connect, dialler, rejection},
 };
 use quorate_core::{
     cluster::pending::{MemberRecord, Welcome},
@@ -186,7 +186,7 @@ impl Joiner {
         let mut hello = Hello::new(cluster, &self.me.name, 0);
         hello.joins = true;
         let greeted = frames.send_hello(&mut send, &hello, cluster).await;
-        if let Some(rejection) = ConnectFailure::rejection(&connection) {
+        if let Some(rejection) = rejection(&connection) {
             return Err(rejection.into());
         }
         greeted?;
