@@ -32,6 +32,8 @@ pub struct Client {
     timeout: Timeout,
     /// True in the clone of an operation that has its permit already, or needs none.
     pub(crate) skips_queue: bool,
+    /// The guard of all writes, in a clone that is used for one bucket only.
+    pub(crate) guard: Option<quorate_wire::WriteGuard>,
 }
 
 /// The settings of a client that is not yet connected.
@@ -127,6 +129,7 @@ impl ClientBuilder {
             pool,
             timeout,
             skips_queue: false,
+            guard: None,
         })
     }
 }

@@ -88,6 +88,8 @@ struct Heard {
 pub(crate) struct Lane {
     connection: Connection,
     node: String,
+    /// The protocol version of the connection.
+    protocol: u16,
     shared: Mutex<Shared>,
     outgoing: Notify,
     /// A permit for each long poll that may start.
@@ -102,7 +104,7 @@ impl Lane {
     /// gets the node's name and every ring that the node sends unasked.
     pub(crate) fn start(
         connection: Connection,
-        node: String,
+        hello: &quorate_wire::HelloReply,
         send: SendStream,
         receive: RecvStream,
         reader: FrameReader,
@@ -111,7 +113,8 @@ impl Lane {
     ) -> Arc<Self> {
         let lane = Arc::new(Self {
             connection,
-            node,
+            node: hello.node.clone(),
+            protocol: hello.proto,
             shared: Mutex::new(Shared {
                 out: BytesMut::new(),
                 unsent: 0,
@@ -155,6 +158,7 @@ impl Lane {
 
     /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<Waiting, SendError> {
+        let request = request.for_protocol(self.protocol);
         let (sender, receiver) = oneshot::channel();
         let (id, first) = {
             let mut shared = self.lock();

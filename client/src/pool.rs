@@ -300,11 +300,12 @@ impl Pool {
                     }
                 };
                 let connection = opened.connection;
-                let node = opened.reply.node;
+                let hello = &opened.reply;
                 let (send, receive) = opened.streams;
                 let reader = opened.reader;
                 let tracker = &self.tracker;
-                let lane = Lane::start(connection, node, send, receive, reader, tracker, told_ring);
+                let lane =
+                    Lane::start(connection, hello, send, receive, reader, tracker, told_ring);
                 link.opened(lane.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
                     self.tracker.spawn(refresh(self.clone(), lane.clone()));

@@ -235,10 +235,11 @@ impl Writing {
     /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
     /// the key also has values of other writers.
     pub(crate) fn wrote(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
+        let context = reply.unread_context.as_ref().unwrap_or(&reply.context);
         let mark = Mark {
-            context: Context::from_bytes(reply.context.clone()),
+            context: Context::from_bytes(context.clone()),
             settled: reply.hinted == 0,
-            unread,
+            unread: unread || reply.unread_context.is_some(),
         };
         self.session.seen().wrote(&self.key, sent, mark);
     }

@@ -28,6 +28,8 @@ pub struct Sibling {
     pub op_id: OpId,
     /// Of a document: the concurrent values of its fields that `value` does not show.
     pub conflicts: Conflicts,
+    /// The number of conflicting fields that `conflicts` omits, because their pointers exceed 256 KiB.
+    pub omitted_conflicts: u32,
 }
 
 impl Sibling {
@@ -38,6 +40,7 @@ impl Sibling {
             value: version.value.unwrap_or_default(),
             content_type: version.content_type,
             conflicts: version.conflicts,
+            omitted_conflicts: version.omitted_conflicts,
             written_at: time(version.written_at_ms),
             expires_at: version.expires_at_ms.map(time),
             op_id: OpId::from_bytes(version.op_id[..].try_into().unwrap_or_default()),

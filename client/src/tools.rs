@@ -3,8 +3,9 @@
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
-    ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest,
-    QueryReply, Request, Response, RingRequest, RingStatus, WriteReply,
+    BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
+    MaintenanceRequest, QueryReply, Request, Response, RingRequest, RingStatus, WriteGuard,
+    WriteReply, bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -24,9 +25,41 @@ use crate::{
     },
 };
 
-/// Sends a get, and returns the node's raw reply.
-pub async fn get(get: Get) -> Result<GetReply> {
-    get.reply().await
+/// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
+pub async fn get(mut get: Get) -> Result<GetReply> {
+    loop {
+        let reply = get.clone().reply().await?;
+        if reply
+            .siblings
+            .iter()
+            .all(|version| version.omitted_conflicts == 0)
+        {
+            return Ok(reply);
+        }
+        if std::mem::replace(&mut get.request.all_conflicts, true) {
+            return Err(Error::invalid(
+                "the conflicts of the document exceed the limit response_bytes; patch or remove the \
+                 conflicting fields",
+            ));
+        }
+    }
+}
+
+/// Returns a client for writes that depend on these settings. They fail if the bucket is recreated or
+/// swapped. A client that already has a guard keeps it.
+#[must_use]
+pub fn planned_for(client: &Client, bucket: &BucketInfo) -> Client {
+    let mut client = client.clone();
+    client.guard = client.guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
+    client
+}
+
+/// Returns a client for the writes of a bulk load. They fail if the load ends or gets another owner.
+#[must_use]
+pub fn loading(client: &Client, load: &BulkLoad) -> Client {
+    let mut client = client.clone();
+    client.guard = Some(WriteGuard::LoadTicket(load.ticket));
+    client
 }
 
 /// Sends a put or a delete, and returns the node's raw reply.

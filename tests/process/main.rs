@@ -18,6 +18,7 @@ mod conformance {
 }
 mod grants;
 mod http;
+mod limits;
 mod load;
 mod packaging;
 mod revocation;

@@ -10,8 +10,8 @@ use quorate_sim::story::{
     admin::{Stage, commit},
 };
 use quorate_wire::{
-    BucketChange, BucketInfo, BucketOptions, Condition, ErrorCode, GetReply, GetRequest, KeysReply,
-    KeysRequest, Request, Response, WriteRequest,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, Condition, ErrorCode, GetReply,
+    GetRequest, KeysReply, KeysRequest, Request, Response, WriteGuard, WriteRequest,
     bulk_load::{BulkLoad, LoadChange},
 };
 
@@ -210,6 +210,58 @@ fn a_load_reaches_every_read_quorum() {
     cut_last_node(story, true);
     let load = begin(story, "new");
     assert!(fill(story, &load.contents, "new").is_err());
+}
+
+fn put_guarded(story: &mut Story, bucket: &str, guard: WriteGuard) -> Result<(), ErrorCode> {
+    let put = WriteRequest {
+        guard: Some(guard),
+        ..write(story, bucket, "a", "guarded")
+    };
+    ask(story, 2, Request::Put(put)).map(drop)
+}
+
+#[test]
+fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
+    let story = &mut with_old_contents(6_120, 0, 3);
+    let show = story.start_bucket(0, BucketRequest::Show { name: "b".into() });
+    let old = WriteGuard::BucketId(story.hear_bucket(show).unwrap().id.unwrap());
+    put_guarded(story, "b", old).unwrap();
+    let [first, second] = ["one"; 2].map(|source| begin(story, source));
+    let [lost, owned] = [&first, &second].map(|load| WriteGuard::LoadTicket(load.ticket));
+    assert_eq!(
+        put_guarded(story, &first.contents, lost),
+        Err(ErrorCode::UnknownBucket)
+    );
+    put_guarded(story, &second.contents, owned).unwrap();
+    change(story, LoadChange::Swap(second.ticket)).unwrap();
+    for guard in [old, owned] {
+        assert_eq!(
+            put_guarded(story, "b", guard),
+            Err(ErrorCode::UnknownBucket)
+        );
+    }
+    assert_eq!(get(story, 0, "b", "a").unwrap().siblings.len(), 1);
+}
+
+#[test]
+fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
+    let story = &mut with_old_contents(6_121, 0, 3);
+    let begin = BucketChange::Load(LoadChange::Begin {
+        source: "one".into(),
+        lease_ms: 20_000,
+    });
+    let serials = [0, 0].map(|node| story.start_bucket(node, begin.clone().of("b")));
+    let [a, b] = serials.map(|serial| {
+        story
+            .hear_bucket(serial)
+            .unwrap()
+            .open_load()
+            .unwrap()
+            .ticket
+    });
+    assert_ne!(a, b);
+    let swapped = change(story, LoadChange::Swap(a.max(b))).unwrap();
+    assert!(!swapped.kept()[0].may_have_late_writes);
 }
 
 #[test]

@@ -91,7 +91,8 @@ export class Lease {
 
   /** Returns undefined if the contender should try again. */
   async #take(): Promise<Lock | undefined> {
-    const call = calls.put(this.target, this.#holder, { ifAbsent: true, ttl: this.length });
+    // Unlike ifAbsent, this fails if the bucket has been replaced by one that is not strong.
+    const call = calls.put(this.target, this.#holder, { ifVersion: 0, ttl: this.length });
     call.onDated = () => (this.sent = performance.now());
     try {
       this.version = await this.sender.send<KeyJson>(call, this.options).then(

@@ -9,10 +9,22 @@ use quorate_wire::{
 
 use super::Admin;
 use crate::{
+    bucket::Bucket,
     call::{Effect, unexpected},
+    client::Client,
     error::{Error, Result},
     ops::millis,
+    tools,
 };
+
+impl Client {
+    /// Returns the handle for writing the new contents of a [bulk load](Admin::begin_load). Its writes fail
+    /// with [`UnknownBucket`](ErrorCode::UnknownBucket) once the load has ended or has another owner.
+    #[must_use]
+    pub fn loading(&self, load: &BulkLoad) -> Bucket {
+        tools::loading(self, load).bucket(&load.contents)
+    }
+}
 
 #[expect(
     clippy::missing_errors_doc,
@@ -29,7 +41,7 @@ impl Admin {
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let admin = client.admin();
     /// let load = admin.begin_load("prices", "monday", std::time::Duration::from_secs(600)).await?;
-    /// client.bucket(&load.contents).put("tea", "3").send().await?;
+    /// client.loading(&load).put("tea", "3").send().await?;
     /// admin.swap("prices", &load).await?;
     /// # Ok(())
     /// # }

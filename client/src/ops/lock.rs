@@ -117,8 +117,10 @@ impl Lock {
     ///
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the bucket is not strong, or the lease is out of
     /// range; and those errors of [every operation](Error#errors-of-every-operation) that do not pass.
-    pub async fn acquire(self) -> Result<LockGuard> {
-        if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease) || self.mode().await? != Mode::Strong {
+    pub async fn acquire(mut self) -> Result<LockGuard> {
+        if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
+            || self.pin_bucket().await? != Mode::Strong
+        {
             return Err(Error::invalid(
                 "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
             ));
@@ -147,11 +149,16 @@ impl Lock {
         }
     }
 
-    async fn mode(&self) -> Result<Mode> {
+    /// Returns the mode of the bucket, and makes all writes of the lock fail if the bucket is replaced.
+    async fn pin_bucket(&mut self) -> Result<Mode> {
         loop {
             match self.target.client.admin().bucket(&self.target.bucket).await {
                 Err(error) if error.retry() == Retry::AfterPause => sleep(PAUSE).await,
-                bucket => return Ok(bucket?.mode),
+                bucket => {
+                    let bucket = bucket?;
+                    self.target.client = crate::tools::planned_for(&self.target.client, &bucket);
+                    return Ok(bucket.mode);
+                }
             }
         }
     }

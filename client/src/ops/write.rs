@@ -54,7 +54,8 @@ pub struct Written {
     /// After an [`increment`](crate::Bucket::increment): the new number. That of a counter is one replica's
     /// view, so two increments may return the same number.
     pub sum: Option<i64>,
-    context: Context,
+    /// `None` if the response had no room for the values of other writers.
+    context: Option<Context>,
     /// All siblings of the key if another write has left one of them; otherwise empty.
     conflicting: Vec<Sibling>,
     document: Option<Box<Sibling>>,
@@ -68,18 +69,21 @@ impl Written {
     /// If the key also has siblings from other writes. The error then holds the context together with
     /// all siblings, so that the next write does not replace values that the caller has not read.
     /// Likewise if the merged [document](Self::document) is not the value that was sent, as after a patch.
+    /// If those values were too large for the response, the error has neither siblings nor a context.
     pub fn context(&self) -> Result<&Context, Conflict> {
-        if self.conflicting.is_empty() {
-            return Ok(&self.context);
+        if let Some(context) = &self.context
+            && self.conflicting.is_empty()
+        {
+            return Ok(context);
         }
         Err(Conflict {
             siblings: self.conflicting.clone(),
-            context: Some(self.context.clone()),
+            context: self.context.clone(),
         })
     }
 
     /// In a document bucket: returns the document after the write, merged with the other writes that its
-    /// coordinator knew. `None` if no document is left, and in other modes.
+    /// coordinator knew. `None` if no document is left or the response had no room for it, and in other modes.
     pub fn document(&self) -> Option<&Sibling> {
         self.document.as_deref()
     }
@@ -105,7 +109,10 @@ impl Written {
             op_id,
             version: reply.version,
             sum: reply.number.filter(|_| document.is_none()),
-            context: Context::from_bytes(reply.context),
+            context: reply
+                .unread_context
+                .is_none()
+                .then(|| Context::from_bytes(reply.context)),
             conflicting,
             document,
         }
@@ -214,6 +221,7 @@ impl<Kind> Write<Kind> {
                 bucket: target.bucket.clone(),
                 key: Bytes::copy_from_slice(key),
                 value,
+                guard: target.client.guard,
                 ..WriteRequest::default()
             },
             target,

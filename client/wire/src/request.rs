@@ -6,6 +6,8 @@
 //! A node refuses a request with a field that it does not know, because the field might change which
 //! key is meant. So a field that is added later must be left out while it has its default.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +79,10 @@ pub struct GetRequest {
     pub background: bool,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// True to list the conflicts that a response normally [omits](crate::Version::omitted_conflicts), as
+    /// far as they fit into a frame. A node runs only a few such reads at a time. Since protocol 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_conflicts: bool,
 }
 
 /// The maximum number of contexts in [`GetRequest::seen`].
@@ -204,6 +210,36 @@ pub struct WriteRequest {
     pub if_version: Option<u64>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// What the sender assumed about the bucket when it planned the write. Since protocol 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard: Option<WriteGuard>,
+}
+
+/// An assumption about the bucket of a write. If it no longer holds, the write fails with `unknown_bucket`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WriteGuard {
+    /// The bucket has this [id](crate::BucketInfo::id), so it has been neither recreated nor swapped.
+    BucketId(u64),
+    /// The write belongs to the open bulk load with this [ticket](crate::bulk_load::BulkLoad::ticket).
+    LoadTicket(u64),
+}
+
+impl Request {
+    /// Returns the request without the fields that a node with this protocol version would reject.
+    #[must_use]
+    pub fn for_protocol(&self, protocol: u16) -> Cow<'_, Self> {
+        if protocol >= 2 {
+            return Cow::Borrowed(self);
+        }
+        let mut request = self.clone();
+        if let Self::Put(write) | Self::Delete(write) = &mut request {
+            write.guard = None;
+        } else if let Self::Get(get) = &mut request {
+            get.all_conflicts = false;
+        }
+        Cow::Owned(request)
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]

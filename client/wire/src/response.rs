@@ -116,6 +116,30 @@ pub struct WriteReply {
     /// True if the write has had several attempts, also between nodes. Its [writer](crate::op_id) retires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
+    /// Present if the values of other writers were [omitted](Self::omit_values). This context covers them,
+    /// so a session may use it for reads, but not for writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unread_context: Option<Bytes>,
+}
+
+impl WriteReply {
+    /// Reduces a response that is too large to the outcome of the write and its own version.
+    ///
+    /// A write with `context` would replace the omitted values unread. Therefore `context` becomes empty if
+    /// other writers contributed to them, except in strong buckets, where it is only a condition.
+    pub fn omit_values(&mut self) {
+        let is_foreign = |version: &Version| version.op_id != self.op_id && !version.tombstone;
+        if self.version.is_none() && self.siblings.iter().any(is_foreign) {
+            self.unread_context = Some(std::mem::take(&mut self.context));
+            // Without the document, clients would mistake its number of changed fields for a sum.
+            self.number = None;
+        }
+        self.siblings.retain(|version| version.op_id == self.op_id);
+        for version in &mut self.siblings {
+            version.value = None;
+            version.conflicts.clear();
+        }
+    }
 }
 
 /// A key in a listing.

@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 /// are JSON pointers (RFC 6901), such as `/address/city`. Each value is JSON text.
 pub type Conflicts = BTreeMap<String, Vec<Bytes>>;
 
+/// The maximum total length of the JSON pointers in the conflicts of one version. Each pointer repeats the
+/// names of all enclosing objects, so the pointers can be a thousand times larger than their document.
+pub const POINTER_BYTES_MAX: usize = 256 << 10;
+
 /// One live version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
@@ -34,6 +38,9 @@ pub struct Version {
     /// Of a document: the concurrent values that `value` does not show.
     #[serde(default, skip_serializing_if = "Conflicts::is_empty")]
     pub conflicts: Conflicts,
+    /// The number of further fields with conflicts. They are not listed because of [`POINTER_BYTES_MAX`].
+    #[serde(default, skip_serializing_if = "crate::query::is_zero")]
+    pub omitted_conflicts: u32,
 }
 
 impl Version {

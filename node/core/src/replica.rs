@@ -30,6 +30,7 @@ mod job;
 mod location;
 mod ownership;
 mod queue;
+mod size;
 mod slice;
 mod slice_state;
 mod strong;

@@ -21,8 +21,8 @@ pub(crate) mod validate;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use quorate_wire::Version;
 pub use quorate_wire::name::KEY_BYTES_MAX;
+use quorate_wire::{Version, frame::ANSWER_BYTES_MAX, version::POINTER_BYTES_MAX};
 
 use crate::model::versions::{Dot, Sibling, VersionSet};
 
@@ -38,9 +38,25 @@ pub(crate) fn to_full_version(
 ) -> Version {
     let mut version = to_client_version(dot, sibling, with_value);
     if version.value.is_some() {
-        version.conflicts = state.conflicts();
+        list_conflicts(state, &mut version, POINTER_BYTES_MAX);
     }
     version
+}
+
+/// Adds the conflicts that [`to_full_version`] has omitted, as far as a frame has room beside the values.
+pub(crate) fn complete_conflicts(state: &VersionSet, versions: &mut [Version]) {
+    for version in versions
+        .iter_mut()
+        .filter(|version| version.omitted_conflicts > 0)
+    {
+        list_conflicts(state, version, ANSWER_BYTES_MAX / 4 * 3);
+    }
+}
+
+fn list_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: usize) {
+    let conflicts = state.rules().conflicts(pointer_bytes_max);
+    version.conflicts = conflicts.listed;
+    version.omitted_conflicts = conflicts.omitted;
 }
 
 /// Converts a sibling to the version that clients see.
@@ -51,6 +67,7 @@ pub(crate) fn to_client_version(dot: Dot, sibling: &Sibling, with_value: bool) -
     Version {
         dot: name,
         conflicts: quorate_wire::Conflicts::new(),
+        omitted_conflicts: 0,
         value: sibling.value.clone().filter(|_| with_value),
         content_type: sibling
             .value

@@ -770,7 +770,7 @@ pub fn reply_of(error: &ErrorBody) -> Reply {
         return Reply::Error(message.to_owned());
     }
     if error.code == ErrorCode::UnknownBucket {
-        let message = "TRYAGAIN the bucket of this database was just dropped, or cannot be \
+        let message = "TRYAGAIN the bucket of this database was just dropped or replaced, or cannot be \
              created until the current ring change finishes";
         return Reply::Error(message.to_owned());
     }

@@ -30,7 +30,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -87,6 +87,8 @@ pub(super) struct Host {
     inner: Mutex<HostState>,
     /// The node's access table, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
+    /// The epoch of the node's configuration, likewise.
+    epoch: AtomicU64,
     /// Tells those who wait outside the node that `access` has changed.
     pub(super) access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
@@ -256,6 +258,7 @@ impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
             access: ArcSwap::new(parts.node.view().access().clone()),
+            epoch: AtomicU64::default(),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
@@ -310,6 +313,8 @@ impl Host {
         let now = self.clock.now();
         let result = feed(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
+        let epoch = inner.node.view().config().epoch.get();
+        self.epoch.store(epoch, Ordering::Release);
         self.process_outputs(&mut inner);
         let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
         let next = inner.node.poll_timeout();
@@ -360,7 +365,7 @@ impl Host {
         match request.recipient {
             Recipient::Nobody => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
-                Buffers::refuse_if_no_room(
+                Buffers::fit_response(
                     &batch.send_queue.pool,
                     &mut response,
                     batch.answer_bytes_max(),
@@ -729,7 +734,7 @@ impl Host {
 
     /// The epoch of the ring that this node has adopted.
     pub(super) fn ring_epoch(&self) -> u64 {
-        self.inner().node.view().config().epoch.get()
+        self.epoch.load(Ordering::Acquire)
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -448,7 +448,8 @@ fn write_failure(error: Error, again: &str) -> Failure {
 /// other writers, its context must not be reused: it covers values that the user has not seen.
 fn seen_by_writer(written: &WriteReply) -> LastAnswer {
     let ours = |version: &Version| version.op_id == written.op_id;
-    if written.siblings.iter().all(ours) || merged_document(written).is_some() {
+    let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();
+    if is_shown && written.unread_context.is_none() {
         LastAnswer::All(Context::from_bytes(written.context.clone()))
     } else {
         LastAnswer::Part
@@ -491,6 +492,13 @@ impl WriteOptions {
         blind: bool,
         out: &mut Out,
     ) -> Result<(), Failure> {
+        let info = if blind {
+            Some(client.admin().bucket(bucket).await?)
+        } else {
+            None
+        };
+        let planned = info.as_ref().map(|info| tools::planned_for(client, info));
+        let client = planned.as_ref().unwrap_or(client);
         // This command reads the key itself, so that an error can name the context.
         let delete = client.delete(bucket, &key.key).context(None::<&Context>);
         let (mut delete, mut seen) = self.apply(delete, |text| {
@@ -508,7 +516,7 @@ impl WriteOptions {
         })?;
         let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
         // Only with this mark does the node read a document. Some other modes refuse the mark.
-        if blind && client.admin().bucket(bucket).await?.mode == Mode::Document {
+        if info.is_some_and(|info| info.mode == Mode::Document) {
             delete = delete.blind();
         }
         if !told && !blind {
@@ -579,7 +587,11 @@ impl RenewArgs {
         let (renew, _) = (self.options).apply(renew, |text| context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
         // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
-        let seen = LastAnswer::All(Context::from_bytes(written.context.clone()));
+        let seen = if written.unread_context.is_some() {
+            LastAnswer::Part
+        } else {
+            LastAnswer::All(Context::from_bytes(written.context.clone()))
+        };
         last_context::remember(client, bucket, key, &seen);
         out.answer(WriteView::new(bucket, key, &written), || {
             let mut lines = written_lines(bucket, key, &written);

@@ -10,7 +10,7 @@ use std::{
 use quorate_core::{
     cluster::buckets::Catalogue,
     effect::api::{Moment, Output, RequestId},
-    message::{Message, Principal, Role},
+    message::{Class, Message, Principal, ReplicaState, Role},
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, Node, Options, StoredRing},
     storage::identity,
@@ -64,6 +64,10 @@ pub(crate) struct InFlight {
 pub(crate) struct MemoryCluster {
     nodes: [(Node, Worker<MemoryEngine>); 3],
     pub(crate) network: VecDeque<InFlight>,
+    /// If set, this node gets the requests, and no node can send or fetch a record for a request.
+    pub(crate) isolated: Option<usize>,
+    /// The size of the largest record that a node has sent for a read, in bytes.
+    pub(crate) largest_record: usize,
     elapsed_ms: u64,
     request: RequestId,
     response: Option<Response>,
@@ -72,14 +76,20 @@ pub(crate) struct MemoryCluster {
 impl MemoryCluster {
     /// Returns a cluster that is ready, and has a few keys.
     pub(crate) fn new() -> Self {
+        Self::with_limits(&Limits::default())
+    }
+
+    pub(crate) fn with_limits(limits: &Limits) -> Self {
         let mut cluster = Self {
             nodes: NAMES.map(|name| {
                 (
-                    start(name),
+                    start(name, limits),
                     Worker::new(MemoryEngine::new(), Durability::Sync),
                 )
             }),
             network: VecDeque::new(),
+            isolated: None,
+            largest_record: 0,
             elapsed_ms: 0,
             request: RequestId(0),
             response: None,
@@ -104,10 +114,14 @@ impl MemoryCluster {
     pub(crate) fn begin(&mut self, request: Request) {
         self.request.0 += 1;
         let principal = Principal::internal("fuzz", Role::Admin);
-        self.nodes[0]
-            .0
-            .handle_request(moment(self.elapsed_ms), self.request, &principal, request);
-        self.drain(0);
+        let node = self.isolated.unwrap_or(0);
+        self.nodes[node].0.handle_request(
+            moment(self.elapsed_ms),
+            self.request,
+            &principal,
+            request,
+        );
+        self.drain(node);
     }
 
     /// Waits for the answer, longer than any timeout that a request can have.
@@ -157,7 +171,15 @@ impl MemoryCluster {
         let (node, store) = &mut self.nodes[from];
         while let Some(output) = node.poll_output() {
             match output {
+                Output::Send {
+                    class: Class::Data, ..
+                } if self.isolated.is_some() => {}
                 Output::Send { to, message, .. } => {
+                    if let Message::Fetched { reply, .. } = &message
+                        && let ReplicaState::Present(record) = &reply.state
+                    {
+                        self.largest_record = self.largest_record.max(record.len());
+                    }
                     let to = NAMES.iter().position(|name| NodeId::of_name(name) == to);
                     self.network
                         .extend(to.map(|to| InFlight { from, to, message }));
@@ -180,7 +202,7 @@ impl MemoryCluster {
     }
 }
 
-fn start(name: &str) -> Node {
+fn start(name: &str, limits: &Limits) -> Node {
     let me = NodeId::of_name(name);
     let (identity, _) =
         identity::start(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
@@ -194,7 +216,7 @@ fn start(name: &str) -> Node {
         context_key: ContextKey::new([1; 32]),
         identity,
         durable_writes: true,
-        limits: Limits::default(),
+        limits: limits.clone(),
         gossip: Config::sim(),
         seed: me.get(),
     };

@@ -21,6 +21,7 @@ mod manifest;
 mod record;
 mod redis;
 mod requests;
+mod sizes;
 
 use std::fs;
 
@@ -38,7 +39,7 @@ pub struct FuzzTarget {
 }
 
 /// All targets.
-pub static TARGETS: [FuzzTarget; 11] = [
+pub static TARGETS: [FuzzTarget; 12] = [
     FuzzTarget::new("frames", frames::stream, frames::stream_seeds),
     FuzzTarget::new("client", frames::client, frames::client_seeds),
     FuzzTarget::new("peer", frames::peer, frames::peer_seeds),
@@ -50,6 +51,7 @@ pub static TARGETS: [FuzzTarget; 11] = [
     FuzzTarget::new("lua", redis::lua, Vec::new),
     FuzzTarget::new("rdb", redis::rdb, redis::rdb_seeds),
     FuzzTarget::new("manifest", manifest::run, Vec::new),
+    FuzzTarget::new("sizes", sizes::run, sizes::seeds),
 ];
 
 impl FuzzTarget {

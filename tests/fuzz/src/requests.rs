@@ -289,7 +289,7 @@ fn wait(watched: Watched) -> Request {
     }))
 }
 
-fn write(bucket: &str, update: Update) -> WriteRequest {
+pub(crate) fn write(bucket: &str, update: Update) -> WriteRequest {
     WriteRequest {
         bucket: bucket.to_owned(),
         key: KEY,

@@ -513,6 +513,7 @@ impl Workload {
             seen: Vec::new(),
             timeout_ms,
             background: false,
+            all_conflicts: false,
         });
         let target = self.rng.index(self.nodes);
         let budget = u64::from(timeout_ms) * 1_000_000;

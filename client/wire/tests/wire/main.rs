@@ -111,6 +111,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 seen: Vec::new(),
                 timeout_ms: 500,
                 background: false,
+                all_conflicts: false,
             }),
             "26000000010000010100000000000000\
              85a66275636b6574a162a36b6579c4016ba17202a27072c0aa74696d656f75745f6d73cd\
@@ -127,6 +128,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 seen: vec![bytes("c"), bytes("d")],
                 timeout_ms: 500,
                 background: false,
+                all_conflicts: false,
             }),
             "32000000010000010100000000000000\
              86a66275636b6574a162a36b6579c4016ba172c0a27072c0a47365656e92c40163c40164\
@@ -345,6 +347,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 version: None,
                 number: None,
                 resent: false,
+                unread_context: None,
             }),
             "61000000660000010100000000000000\
              87a7636f6e74657874c40163a87369626c696e677390aa64757261626c655f6f6e91a26e\

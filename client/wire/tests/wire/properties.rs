@@ -50,6 +50,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                     update: [Update::Set, Update::Increment, Update::Append][update],
                     if_version,
                     timeout_ms,
+                    guard: None,
                 }
             },
         )

@@ -30,6 +30,8 @@ pub enum Resource<'a> {
     Public,
     /// The bucket of this name, whether it exists or not.
     Bucket(&'a str),
+    /// The Redis channels whose names have this text before their first colon.
+    Channel(&'a str),
     /// Any bucket, or other users. No scoped credential has that right.
     Cluster,
 }
@@ -179,10 +181,12 @@ impl AccessTable {
         match right.resource {
             Resource::Public => true,
             Resource::Cluster => false,
-            Resource::Bucket(bucket) => self.0.grants.get(user).is_some_and(|grant| {
-                matches_any_pattern(&grant.write, bucket)
-                    || (right.role == Role::Read && matches_any_pattern(&grant.read, bucket))
-            }),
+            Resource::Bucket(name) | Resource::Channel(name) => {
+                self.0.grants.get(user).is_some_and(|grant| {
+                    matches_any_pattern(&grant.write, name)
+                        || (right.role == Role::Read && matches_any_pattern(&grant.read, name))
+                })
+            }
         }
     }
 
@@ -206,10 +210,12 @@ impl AccessTable {
         } else if principal.role < right.role {
             let role = principal.role.as_str();
             format!("this request needs the role {needed}; {user:?} has the role {role}")
-        } else if let Resource::Bucket(bucket) = right.resource {
-            let bucket: String = bucket.chars().take(BUCKET_NAME_BYTES_MAX).collect();
+        } else if let Resource::Bucket(name) | Resource::Channel(name) = right.resource {
+            let is_channel = matches!(right.resource, Resource::Channel(_));
+            let kind = if is_channel { "channel" } else { "bucket" };
+            let name: String = name.chars().take(BUCKET_NAME_BYTES_MAX).collect();
             format!(
-                "{user:?} has no grant to {needed} bucket {bucket:?}; an administrator can add \
+                "{user:?} has no grant to {needed} {kind} {name:?}; an administrator can add \
                  one with `quorate access grant`"
             )
         } else {

@@ -47,3 +47,6 @@ impl Gate {
 
 /// The request that restores a key from a backup.
 pub const RESTORE: Gate = Gate::v2("restoring a backup");
+
+/// The guard in a forwarded write, and a load's confirmation that outlasts a change of its owner.
+pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on all nodes");

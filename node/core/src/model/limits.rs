@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use quorate_wire::frame::VALUE_BYTES_MAX;
 
+/// By how many bytes a write may make a record larger than [`Limits::siblings_bytes`] (`record_bytes`).
+pub const RECORD_METADATA_BYTES: usize = 1 << 20;
+
 /// Limits and timeouts of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {

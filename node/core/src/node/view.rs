@@ -208,7 +208,13 @@ impl<'a> View<'a> {
     /// The settings of a bucket, if this node knows it.
     #[must_use]
     pub fn bucket(self, name: &str) -> Option<Arc<BucketInfo>> {
-        Some(self.shared.cluster.catalogue.find(name).ok()?.info)
+        Some(self.find_bucket(name)?.info)
+    }
+
+    /// The id and the settings of a bucket, if this node knows it.
+    #[must_use]
+    pub fn find_bucket(self, name: &str) -> Option<crate::cluster::buckets::Bucket> {
+        self.shared.cluster.catalogue.find(name).ok()
     }
 
     /// The buckets that this node knows.

@@ -13,10 +13,12 @@ use super::{
     held::{Held, encode_record},
     job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
+    size::check_record_size,
 };
 use crate::{
     model::versions::{
         Coordinated, OpId, VersionSet,
+        counter::Answer,
         mode::{Effect, document, lww, set, siblings},
     },
     storage::format,
@@ -76,6 +78,7 @@ impl Replica {
         }
         named.push(write.op);
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
+        let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
                 dot,
@@ -88,10 +91,13 @@ impl Replica {
                 let delta = before.map(|before| version_set.since(before, &named));
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
-                entry.latest = encode_record(&location.key, version_set, suspect);
-                let Held::Present(stored) = &entry.latest else {
-                    unreachable!("just put there")
+                let new = encode_record(&location.key, version_set, suspect);
+                let Held::Present(stored) = &new else {
+                    unreachable!("just encoded")
                 };
+                // A rejected increment has never left this node, so it needs no tracking.
+                check_record_size(&location.key, seen, stored, bytes_max, now_ms)
+                    .inspect_err(|_| self.record_increment_outcome(dot, Answer::Acknowledged))?;
                 let done = Done::Coordinated {
                     dot: Some(dot),
                     changes: count,
@@ -101,6 +107,7 @@ impl Replica {
                         format::encode_delta(&location.key, delta, stored.bytes.len())
                     }),
                 };
+                entry.latest = new;
                 Ok((done, Waits::ForNextWrite))
             }
             Coordinated::AlreadyApplied => {

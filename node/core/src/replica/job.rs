@@ -19,9 +19,12 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         indexed_queue::IndexedQueue,
+        limits::RECORD_METADATA_BYTES,
         versions::{
-            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite, counter::Base,
-            mode::Effect, strong::Round,
+            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite,
+            counter::Base,
+            mode::{Effect, document::edit::EditKind},
+            strong::Round,
         },
     },
     storage::{RecordKey, Ticket, format::Record, pieces},
@@ -163,6 +166,20 @@ pub(crate) struct Intent {
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
     pub(crate) admission: Admission,
+}
+
+impl Intent {
+    /// Returns the limit `record_bytes` for this write. Deletes and renewals add no data, so they have none.
+    pub(super) fn record_bytes_max(&self) -> usize {
+        let is_renewal = self.effect == Effect::Renew
+            || matches!(self.effect, Effect::EditDocument(edit) if edit.kind == EditKind::Renew);
+        if self.write.value.is_none() || is_renewal {
+            return usize::MAX;
+        }
+        self.admission
+            .siblings_bytes_max
+            .saturating_add(RECORD_METADATA_BYTES)
+    }
 }
 
 /// A request to vote on the fold of a counter.

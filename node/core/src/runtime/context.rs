@@ -187,16 +187,46 @@ impl Cx<'_> {
         {
             // Reads leave a quarter free, so that a flood of large ones refuses no write and no small read.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
-            // A get's own records do not count here, so that one of any size can be read.
-            if self.load.bytes - *bytes >= reads_max {
-                let limit = Limit::RequestBytesInFlight;
-                self.out.event(Event::Refused { limit });
-                let message = format!("limit {limit} is reached on this node; nothing was applied");
-                return Err(ErrorBody::overloaded(limit, message));
-            }
-            *bytes += size;
-            self.load.bytes += size;
+            return self.reserve_below(reads_max, bytes, size);
         }
+        Ok(())
+    }
+
+    /// Counts a large record that was read before a write, and adds its size to `reserved`. The caller must
+    /// [release](Self::release_memory) that sum. Fails like [`reserve_memory`](Self::reserve_memory).
+    pub(crate) fn reserve_memory_for_write(
+        &mut self,
+        reserved: &mut usize,
+        record: &Stored,
+    ) -> Result<(), ErrorBody> {
+        const UNCOUNTED_BYTES: usize = 64 << 10;
+        if record.bytes.len() <= UNCOUNTED_BYTES {
+            return Ok(());
+        }
+        // These reads continue during a flood of gets, and still leave room for small requests.
+        let bytes_max = self.limits.request_bytes_max / 8 * 7;
+        self.reserve_below(bytes_max, reserved, record.bytes.len())
+    }
+
+    pub(crate) const fn release_memory(&mut self, reserved: usize) {
+        self.load.bytes -= reserved;
+    }
+
+    fn reserve_below(
+        &mut self,
+        bytes_max: usize,
+        reserved: &mut usize,
+        size: usize,
+    ) -> Result<(), ErrorBody> {
+        // A read's own records do not count here, so that one of any size can be read.
+        if self.load.bytes - *reserved >= bytes_max {
+            let limit = Limit::RequestBytesInFlight;
+            self.out.event(Event::Refused { limit });
+            let message = format!("limit {limit} is reached on this node; nothing was applied");
+            return Err(ErrorBody::overloaded(limit, message));
+        }
+        *reserved += size;
+        self.load.bytes += size;
         Ok(())
     }
 

@@ -49,6 +49,7 @@ pub(crate) fn read_rules(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
         trusts_absence: true,
+        all_conflicts: false,
     })
 }
 
@@ -67,6 +68,8 @@ pub(crate) fn validate_and_start(
     rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
     // Who asks several sites wants what their owners hold, and not what is within reach.
     rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
+    // The server paces such gets, but not the reads of a waiting request.
+    rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
     let seen = if bucket.rules().uses_consensus() {
         VersionVector::new()
     } else {
@@ -88,6 +91,7 @@ pub(crate) fn start_for_feed(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: false,
         trusts_absence: true,
+        all_conflicts: false,
     };
     start_with_notifiers(
         cx,

@@ -236,6 +236,7 @@ impl WriteOp {
             scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_skip_read(),
+            all_conflicts: false,
         };
         let read = cx.out.new_handle();
         let record_key = self.write.record_key.clone();
@@ -461,6 +462,7 @@ impl WriteOp {
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
+            unread_context: None,
             resent: self.write.is_resent,
             number: version_set.rules().number().or(default_number),
         };
@@ -669,6 +671,13 @@ impl WriteOp {
     /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
     /// still count.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        // The new owner of a load starts to write as soon as the nodes have this configuration.
+        let write = &self.write;
+        if let Err(error) = cx.cluster.catalogue.check_guard(&write.bucket, write.guard)
+            && self.try_cancel(cx)
+        {
+            return self.fail(cx, error);
+        }
         self.quorum =
             cx.cluster
                 .joint_quorum(&self.write.record_key, self.write.threshold, self.scope);

@@ -12,6 +12,7 @@ mod operators;
 mod pages;
 mod queries;
 mod reads;
+mod sizes;
 mod strong;
 mod writes;
 

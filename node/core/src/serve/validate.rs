@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteRequest,
-    name::SORT_BYTES_MAX, request::SEEN_MAX,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteGuard,
+    WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -20,6 +20,7 @@ use crate::{
     },
     message::Principal,
     model::{
+        gate,
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
@@ -74,6 +75,7 @@ pub(crate) struct EventualWrite {
     pub(crate) sites: u8,
     /// True if fallbacks may stand in for owners that are down or silent.
     pub(crate) sloppy: bool,
+    pub(crate) guard: Option<WriteGuard>,
 }
 
 /// An operation on a strong key.
@@ -93,6 +95,7 @@ struct CommonParts {
     op: OpId,
     context: Context,
     timing: Timing,
+    guard: Option<WriteGuard>,
 }
 
 /// Checks a write. Also records the time of its first attempt in `request`, so that every node to
@@ -118,6 +121,9 @@ pub(crate) fn validate(
         // Every site serves the loaded contents from the swap on.
         request.sites = Some(Sites::All);
     }
+    let guard = request.guard;
+    cx.cluster.catalogue.check_guard(&bucket, guard)?;
+    request.guard = guard.filter(|_| gate::LOAD_TICKETS.is_open(cx.cluster.version()));
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -170,6 +176,7 @@ pub(crate) fn validate(
         op,
         context,
         timing,
+        guard,
     };
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
@@ -232,7 +239,7 @@ fn validate_eventual(
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize {
         return Err(invalid(format!(
-            "a value in bucket {:?} must be at most {} bytes, not {size}",
+            "a value in bucket {:?} must be at most {} bytes, not {size} (limit value_bytes_max)",
             info.name, info.value_bytes_max
         )));
     }
@@ -269,6 +276,7 @@ fn validate_eventual(
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,
         record_key: parts.record_key,
+        guard: parts.guard,
         op: parts.op,
         context: parts.context,
     })

@@ -277,11 +277,21 @@ mod tests {
             of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#),
             [b"x", b"y", SKIPPED]
         );
-        for absent in [r#"{"a":{"b":null}}"#, r#"{"a":{"b":[]}}"#, r#"{"a":1}"#, ""] {
+        for absent in [
+            r#"{"a":{"b":null}}"#,
+            r#"{"a":{"b":[]}}"#,
+            r#"{"a":null}"#,
+            r#"{"a":[ ]}"#,
+            "{}",
+            "",
+        ] {
             assert!(of(absent).is_empty(), "{absent}");
         }
         for unfit in [
             r#"{"a":{"b":1}}"#,
+            r#"{"a":[{"b":"x"}]}"#,
+            r#"[{"a":{"b":"x"}}]"#,
+            r#"{"a":"x"}"#,
             r#"{"a":{"b":"\ud83d"}}"#,
             r#"{"a":{"b":"x","\ud83d":1}}"#,
             "{",

@@ -12,14 +12,20 @@ use serde::{
 };
 use serde_json::{Deserializer, value::RawValue};
 
-/// The document is not JSON, or an object on the pointer's path has a name that is not Unicode.
+/// Why a pointer cannot be followed.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct BadJson(String);
+pub enum BadJson {
+    /// The document is not JSON, or an object on the pointer's path has a name that is not Unicode.
+    #[error("{0}")]
+    Syntax(String),
+    /// The pointer asks for a field of a string, a number, a boolean, or an array with elements.
+    #[error("the path leads through a value that is not an object")]
+    NotAnObject,
+}
 
 impl BadJson {
     fn new(error: impl fmt::Display) -> Self {
-        Self(error.to_string())
+        Self::Syntax(error.to_string())
     }
 }
 
@@ -32,9 +38,12 @@ thread_local! {
     pub(crate) static PARSED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns the field that a pointer names.
+/// Returns the field that a pointer names. A value that is not an object has no named fields.
 pub fn field<'a>(document: &'a [u8], pointer: &str) -> Field<'a> {
-    extract_fields(document, &[pointer]).swap_remove(0)
+    match extract_fields(document, &[pointer]).swap_remove(0) {
+        Err(BadJson::NotAnObject) => Ok(None),
+        field @ (Ok(_) | Err(BadJson::Syntax(_))) => field,
+    }
 }
 
 /// Returns one field for each pointer. If an object repeats a name, the last one counts.
@@ -73,6 +82,9 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     for branch in branches {
         let found = match parsed.clone().map(|()| branch.child) {
             Ok(Some(child)) => resolve_pointers(child.get(), &branch.rests),
+            Ok(None) if !can_enter(json, &branch) => {
+                vec![Err(BadJson::NotAnObject); branch.slots.len()]
+            }
             nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.slots.len()],
         };
         for (slot, field) in branch.slots.into_iter().zip(found) {
@@ -80,6 +92,15 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
         }
     }
     fields
+}
+
+/// False if the valid `json` holds data in a shape that the branch cannot address.
+fn can_enter(json: &str, branch: &Branch<'_, '_>) -> bool {
+    let json = json.trim();
+    match json.strip_prefix('[') {
+        Some(elements) => branch.position.is_some() || elements.trim_start() == "]",
+        None => json.starts_with('{') || json == "null",
+    }
 }
 
 /// Groups the pointers by their first name.
@@ -184,7 +205,8 @@ mod tests {
             let pointers: Vec<&str> = pointers.iter().map(String::as_str).collect();
             let tree: Value = serde_json::from_str(&document).unwrap();
             for (pointer, field) in pointers.iter().zip(extract_fields(document.as_bytes(), &pointers)) {
-                let field = field.unwrap().map(|field| field.get().parse::<Value>().unwrap());
+                prop_assert!(!matches!(field, Err(BadJson::Syntax(_))));
+                let field = field.ok().flatten().map(|field| field.get().parse::<Value>().unwrap());
                 prop_assert_eq!(field.as_ref(), tree.pointer(pointer));
             }
             let broken = document + "]";

@@ -23,7 +23,7 @@ impl ScopedRequest {
         let watched = match Right::of(request).resource {
             Resource::Public => None,
             Resource::Bucket(bucket) if waits => Some(bucket.to_owned()),
-            Resource::Bucket(_) | Resource::Cluster => return None,
+            Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,
         };
         let principal = principal.clone();
         Some(Box::new(Self { principal, watched }))

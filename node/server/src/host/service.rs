@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::message::ClientProtocol;
+use quorate_core::{cluster::buckets::Bucket, message::ClientProtocol};
 use quorate_ring::{Member, NodeId};
 use quorate_wire::BucketInfo;
 
@@ -72,10 +72,9 @@ impl Host {
         Some(known.next()? || known.any(|has_quorum| has_quorum))
     }
 
-    /// False only if this node knows the bucket, and it has another mode.
-    pub(crate) fn may_be_strong(&self, bucket: &str) -> bool {
-        self.bucket_info(bucket)
-            .is_none_or(|info| info.mode == quorate_wire::Mode::Strong)
+    /// Returns the id and the settings of a bucket, if this node knows it.
+    pub(crate) fn find_bucket(&self, name: &str) -> Option<Bucket> {
+        self.inner().node.view().find_bucket(name)
     }
 
     /// Returns the settings of a bucket, if this node knows it.

@@ -2,26 +2,27 @@
 //!
 //! The operations are independent and have no order: some may succeed while others fail. Each one
 //! has its own result, with the status and the JSON of the corresponding single request. The number
-//! of operations in progress is bounded, and so are the bytes of all values in the answer. Those that start
+//! of operations in progress is bounded, and so are the bytes of the encoded answer. Those that start
 //! together share messages and syncs.
 
-use std::{borrow::Cow, collections::BTreeMap, ops::Not};
+use std::{borrow::Cow, io, ops::Not};
 
 use axum::{
     extract::{Request, State},
-    http::StatusCode,
-    response::Response,
+    http::{StatusCode, header},
+    response::{IntoResponse as _, Response},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
+use quorate_core::cluster::buckets::Bucket;
 use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
     Deserialize, Serialize,
     de::{self, IntoDeserializer as _},
 };
-use serde_json::{Value, value::RawValue};
+use serde_json::Value;
 
 use super::{
     body::{detect_disconnect, receive},
@@ -32,10 +33,9 @@ use super::{
 };
 use crate::{
     host::batcher::Batcher,
-    memory::{estimates::total_value_bytes, pool::ByteLease},
-    net::codec::ANSWER_PARTS,
+    memory::{estimates::response_bytes, pool::ByteLease},
+    net::{buffers::shorten_response, codec::ANSWER_PARTS},
     view::{
-        self,
         data::{ReadView, WriteView},
         error::error_json,
     },
@@ -45,8 +45,8 @@ use crate::{
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations of one batch that run concurrently.
 const IN_FLIGHT_MAX: usize = 128;
-/// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`). It is half of the
-/// smallest memory for answers, so a client that does not read leaves room for others.
+/// The size of an encoded answer beyond which it takes no values (limit `batch_answer_bytes`). It is half of
+/// the smallest memory for answers, so a client that does not read leaves room for others.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize, JsonSchema)]
@@ -130,7 +130,7 @@ impl BatchOperation {
         &self,
         name: Name,
         timeout_ms: u32,
-        may_be_strong: impl FnOnce(&str) -> bool,
+        find_bucket: impl FnOnce(&str) -> Option<Bucket>,
     ) -> Result<Translated, ErrorBody> {
         match self.op {
             BatchVerb::Get => self
@@ -138,7 +138,7 @@ impl BatchOperation {
                 .map(Translated::from_get),
             BatchVerb::Write(kind) => self
                 .to_write_spec(kind, name, timeout_ms)?
-                .into_request(may_be_strong),
+                .into_request(find_bucket),
         }
     }
 
@@ -265,7 +265,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let batcher = Batcher::new(web.host.clone(), principal.clone());
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
-        all: Vec::new(),
+        body: br#"{"results":["#.to_vec(),
         held: web.host.buffers.answers.of(&principal.name).charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
@@ -288,10 +288,9 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             break;
         };
         expected_bytes -= begun.expected_bytes;
-        results.push(&web, begun, answer);
+        results.push(&web, &begun, answer);
     }
-    let all = BTreeMap::from([("results", results.all)]);
-    Ok(web.json_response(&principal, &all))
+    Ok(results.into_response())
 }
 
 /// The JSON of a single request, with what its status line and headers would say.
@@ -304,7 +303,7 @@ struct BatchResult<'a> {
     resent: bool,
     /// Of a failed write, so that the client can repeat the same operation. Any other has it in its body.
     #[serde(skip_serializing_if = "Option::is_none")]
-    op_id: Option<String>,
+    op_id: Option<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -315,37 +314,73 @@ enum ResultBody<'a> {
     Error(Value),
 }
 
+/// The answer to a batch. Each result is followed by a comma.
 struct Results {
-    all: Vec<Box<RawValue>>,
-    /// The memory of the values in `all`.
+    body: Vec<u8>,
+    /// The memory of `body`.
     held: ByteLease,
 }
 
+/// Appends to the answer, and fails at [`ANSWER_BYTES_MAX`].
+impl io::Write for Results {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.body.len() + bytes.len() > ANSWER_BYTES_MAX {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.body.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Results {
-    fn push(&mut self, web: &HttpFrontend, begun: PendingOperation, answer: Answer) {
-        let (answer, op_id) =
+    fn push(&mut self, web: &HttpFrontend, begun: &PendingOperation, answer: Answer) {
+        let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
+        let op_id = op_id.as_deref();
+        let start = self.body.len();
+        let fits = start + response_bytes(&answer) <= ANSWER_BYTES_MAX
+            && serde_json::to_writer(&mut *self, &BatchResult::new(begun, &answer, op_id)).is_ok();
+        if !fits {
+            self.body.truncate(start);
+            shorten_response(&mut answer, Limit::BatchAnswerBytes, |limit| {
+                web.host.metrics.count_refused(limit);
+            });
+            serde_json::to_writer(&mut self.body, &BatchResult::new(begun, &answer, op_id))
+                .expect("names of fields are text");
+        }
+        self.body.push(b',');
+        self.held.grow(self.body.len() - start);
+    }
+
+    fn into_response(mut self) -> Response {
+        self.body.pop_if(|last| *last == b',');
+        self.body.extend(b"]}");
+        let body = self
+            .held
+            .attach_to_bytes(self.body.into_boxed_slice().into());
+        ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+    }
+}
+
+impl<'a> BatchResult<'a> {
+    fn new(
+        begun: &'a PendingOperation,
+        answer: &'a quorate_wire::Response,
+        op_id: Option<&'a str>,
+    ) -> Self {
         let bucket = &begun.bucket;
         let key = &begun.key;
-        let (status, body) = match &answer {
+        let (status, body) = match answer {
             quorate_wire::Response::Got(reply) => {
-                let bytes =
-                    total_value_bytes(&reply.siblings) + json_escape_overhead(&reply.siblings);
-                if self.held.bytes() + bytes > ANSWER_BYTES_MAX {
-                    web.host.metrics.count_refused(Limit::BatchAnswerBytes);
-                    error_result(&ErrorBody::overloaded(
-                        Limit::BatchAnswerBytes,
-                        "limit batch_answer_bytes is reached: ask for this key in another batch",
-                    ))
-                } else {
-                    self.held.grow(bytes);
-                    let status = match reply.siblings.len() {
-                        0 => StatusCode::NOT_FOUND,
-                        1 => StatusCode::OK,
-                        _ => StatusCode::MULTIPLE_CHOICES,
-                    };
-                    (status, ResultBody::Read(ReadView::new(bucket, key, reply)))
-                }
+                let status = match reply.siblings.len() {
+                    0 => StatusCode::NOT_FOUND,
+                    1 => StatusCode::OK,
+                    _ => StatusCode::MULTIPLE_CHOICES,
+                };
+                (status, ResultBody::Read(ReadView::new(bucket, key, reply)))
             }
             quorate_wire::Response::Written(reply) => (
                 StatusCode::OK,
@@ -377,25 +412,13 @@ impl Results {
                 ),
             )),
         };
-        self.all.push(view::json_text(BatchResult {
+        Self {
             status: status.as_u16(),
-            resent: matches!(&answer, quorate_wire::Response::Written(reply) if reply.resent),
+            resent: matches!(answer, quorate_wire::Response::Written(reply) if reply.resent),
             op_id: op_id.filter(|_| !status.is_success()),
             body,
-        }));
+        }
     }
-}
-
-/// Returns the bytes that JSON adds to text values: six characters stand for most control characters.
-fn json_escape_overhead(siblings: &[quorate_wire::Version]) -> usize {
-    let values = siblings
-        .iter()
-        .filter_map(|version| version.value.as_deref());
-    let texts = values.filter_map(|value| str::from_utf8(value).ok());
-    let is_escaped = |byte: &u8| *byte < b' ' && !byte.is_ascii_whitespace();
-    texts
-        .map(|text| 5 * text.bytes().filter(is_escaped).count())
-        .sum()
 }
 
 fn error_result(error: &ErrorBody) -> (StatusCode, ResultBody<'static>) {
@@ -413,10 +436,10 @@ fn start_operation(
     timeout_ms: u32,
 ) -> (PendingOperation, impl Future<Output = Answer>) {
     let name = operation.parse_key_name();
-    let may_be_strong = |bucket: &str| web.host.may_be_strong(bucket);
+    let find_bucket = |bucket: &str| web.host.find_bucket(bucket);
     let translated = name
         .clone()
-        .and_then(|name| operation.node_request(name, timeout_ms, may_be_strong));
+        .and_then(|name| operation.node_request(name, timeout_ms, find_bucket));
     let valid = translated.as_ref().ok();
     let begun = PendingOperation {
         bucket: operation.bucket,
@@ -437,8 +460,7 @@ fn start_operation(
         });
         // The answer counts as memory while it waits for the earlier ones.
         let buffers = &web.host.buffers;
-        let pool = buffers.answers.of(&principal.name);
-        let response = buffers.charge_response(&principal.name, &pool, response, &web.host.metrics);
+        let response = buffers.charge_response(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))
     };
     (begun, answer)
@@ -469,7 +491,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        let translated = operation.node_request(Name::plain(key), 7, |_| false);
+        let translated = operation.node_request(Name::plain(key), 7, |_| None);
         translated
             .map(|valid| valid.request)
             .map_err(|error| error.code)

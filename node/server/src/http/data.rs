@@ -157,6 +157,7 @@ fn build_get_request(
         seen,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         background: false,
+        all_conflicts: false,
     })
 }
 

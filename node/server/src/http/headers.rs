@@ -66,7 +66,8 @@ pub(super) fn set_sibling_count(headers: &mut HeaderMap, versions: &[Version]) {
         .iter()
         .find(|version| !version.conflicts.is_empty())
     {
-        headers.insert(CONFLICTS, document.conflicts.len().into());
+        let count = document.conflicts.len() + document.omitted_conflicts as usize;
+        headers.insert(CONFLICTS, count.into());
     }
 }
 

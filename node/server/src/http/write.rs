@@ -7,7 +7,7 @@
 use axum::{
     extract::Request,
     http::{HeaderMap, HeaderName, Method, StatusCode, header},
-    response::{IntoResponse as _, Response},
+    response::Response,
 };
 use quorate_client::Context;
 use quorate_core::message::Principal;
@@ -26,7 +26,7 @@ use super::{
     web::{HttpFrontend, response_to_result},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
-use crate::view::data::WriteView;
+use crate::{memory::pool::SMALL_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -186,7 +186,7 @@ async fn execute_write(
     let bucket = spec.bucket;
     let key = spec.name.clone();
     let size = spec.value.as_deref().map_or(0, <[u8]>::len);
-    let write = spec.into_request(|bucket| web.host.may_be_strong(bucket))?;
+    let write = spec.into_request(|bucket| web.host.find_bucket(bucket))?;
     let conditional = write.is_conditional;
     let is_too_large = || {
         web.host
@@ -195,10 +195,17 @@ async fn execute_write(
     };
     let mut request = write.prepare_request(web, principal).await?;
     let _permit = web.admit(&mut request, principal).await?;
+    let (buffers, metrics) = (&web.host.buffers, &web.host.metrics);
+    // This only paces writes with large responses. If the wait fails, the response is shortened instead.
+    let _expected = match buffers.sizes.estimate(&request) {
+        0..=SMALL_BYTES => None,
+        bytes => reserve_with_timeout(&buffers.answers.of(&principal.name), bytes).await,
+    };
     detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
-    let answer = response_to_result(web.await_response(pending).await);
+    let answer = response_to_result(web.await_response(pending).await)
+        .map(|answer| buffers.charge_response(&principal.name, answer, metrics));
     let refused = |refusal: HttpError| {
         let refusal = refusal
             .or_too_large(is_too_large)
@@ -213,11 +220,13 @@ async fn execute_write(
         return Err(HttpError::unexpected_answer());
     };
     let json = WriteView::new(bucket, &key, &reply);
-    let mut response = axum::Json(json).into_response();
+    let mut response = web.json_response(principal, &json);
     let headers = response.headers_mut();
     set_version(headers, reply.version);
-    set_sibling_count(headers, &reply.siblings);
-    set_context(headers, &Context::from_bytes(reply.context));
+    if reply.unread_context.is_none() {
+        set_sibling_count(headers, &reply.siblings);
+        set_context(headers, &Context::from_bytes(reply.context));
+    }
     set(headers, OP_ID, &op_id);
     if reply.resent {
         set(headers, RESENT, "true");

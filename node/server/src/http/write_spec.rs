@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use quorate_client::{Context, OpId, tools};
-use quorate_core::message::Principal;
+use quorate_core::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Name, Request, Response, Sites, Update,
-    WriteRequest,
+    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, Update,
+    WriteGuard, WriteRequest,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -153,10 +153,10 @@ pub(super) struct WriteSpec<'a> {
 }
 
 impl WriteSpec<'_> {
-    /// Checks the inputs, and builds the request. `may_be_strong` takes the name of the bucket.
+    /// Checks the inputs, and builds the request. `find_bucket` takes the name of the bucket.
     pub(super) fn into_request(
         self,
-        may_be_strong: impl FnOnce(&str) -> bool,
+        find_bucket: impl FnOnce(&str) -> Option<Bucket>,
     ) -> Result<Translated, ErrorBody> {
         self.check_inputs()?;
         let shape = self.kind.shape();
@@ -165,7 +165,12 @@ impl WriteSpec<'_> {
         // In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that
         // there is none. Otherwise, a caller that has lost its context would write unconditionally.
         let saw_nothing = given.context == Some("") && !given.has_condition();
-        if saw_nothing && may_be_strong(self.bucket) {
+        let bucket = saw_nothing.then(|| find_bucket(self.bucket)).flatten();
+        // The request may queue for a while, and the bucket may be replaced meanwhile.
+        let guard = bucket
+            .as_ref()
+            .map(|bucket| WriteGuard::BucketId(bucket.id.0));
+        if saw_nothing && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
             condition = Condition::IfAbsent;
         }
         let op_id = self
@@ -204,6 +209,7 @@ impl WriteSpec<'_> {
             sites: self.sites,
             sloppy: self.sloppy,
             timeout_ms: self.timeout_ms,
+            guard,
             ..WriteRequest::default()
         };
         let deletes = shape.operand == Operand::Tombstone;
@@ -300,6 +306,7 @@ async fn fetch_delete_context(
         timeout_ms: delete.timeout_ms,
         ..GetRequest::default()
     });
+    let bucket = web.host.find_bucket(&delete.bucket);
     let began = Instant::now();
     let seen = match web.host.reserve_and_submit(get, principal).await {
         Ok(Response::Got(seen)) => seen,
@@ -313,6 +320,7 @@ async fn fetch_delete_context(
     delete.timeout_ms = delete.timeout_ms.saturating_sub(took_ms).max(1);
     // Only strong keys have a `version`. A context would be a condition there.
     if seen.version.is_some() {
+        delete.guard = bucket.map(|bucket| WriteGuard::BucketId(bucket.id.0));
         return Ok(());
     }
     if !delete.op_id.is_empty() {

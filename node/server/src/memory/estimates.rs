@@ -1,7 +1,8 @@
 //! Estimates the size of an answer before its request starts, from recent answers of the same kind.
 //!
-//! Each bucket has one estimate for gets, one for pages, and one for writes, whose answers hold only the
-//! values of concurrent writers. So large values in one bucket do not slow down the requests for another.
+//! Each bucket has one estimate for gets, one for pages, and one for writes, whose answers hold a merged
+//! document or the values of concurrent writers. So large values in one bucket do not slow down the requests
+//! for another.
 
 use std::{
     hash::BuildHasher as _,
@@ -9,17 +10,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{FoundItem, KeyItem, KeysRequest, Request, Response, Version};
+use quorate_wire::{FoundItem, KeyItem, KeysRequest, Request, Response, Update, Version};
 use rustc_hash::FxBuildHasher;
 
 /// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
 const SLOTS: usize = 1_024;
 /// The estimate for gets in a bucket that has shown no value yet. It is high, so that they begin slowly.
 const FIRST_ESTIMATE: usize = 1 << 20;
+/// The estimate for a get of all conflicts. It fills the smallest pool for answers without exhausting it.
+const ALL_CONFLICTS_ESTIMATE: usize = 32 << 20;
 /// An estimate is the mean of about this many values, while it falls and while it rises. An estimate that
 /// is too low costs memory, and one that is too high only some concurrency.
 const SAMPLES_FALLING: usize = 16;
 const SAMPLES_RISING: usize = 4;
+/// The encoded size of a version without its value and content type.
+const VERSION_BYTES: usize = 128;
 
 /// The index of a bucket among the estimates.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +77,12 @@ impl AnswerSizes {
         let Some(BucketSlot(slot)) = BucketSlot::for_request(request) else {
             return 0;
         };
-        if let Request::Put(write) = request {
+        if matches!(request, Request::Get(get) if get.all_conflicts) {
+            return ALL_CONFLICTS_ESTIMATE;
+        }
+        if let Request::Put(write) = request
+            && write.update != Update::Patch
+        {
             add_sample(
                 &self.reads[slot],
                 write.value.as_ref().map_or(0, Bytes::len),
@@ -124,10 +134,19 @@ fn add_sample(mean: &AtomicUsize, bytes: usize) {
     );
 }
 
-/// The size of what a get, a query or a listing has read; zero for other answers.
+/// The size of the stored data in a response.
 pub(crate) fn response_bytes(response: &Response) -> usize {
     if let Response::Got(got) = response {
         total_value_bytes(&got.siblings)
+    } else if let Response::Written(written) = response {
+        total_value_bytes(&written.siblings)
+    } else if let Response::Explained(explained) = response {
+        let replicas = explained
+            .replicas
+            .iter()
+            .map(|replica| &replica.versions[..]);
+        let hints = explained.hints.iter().map(|hint| &hint.versions[..]);
+        replicas.chain(hints).map(total_value_bytes).sum()
     } else if let Response::Found(page) = response {
         page.items.iter().map(FoundItem::bytes).sum()
     } else if let Response::Keys(page) = response {
@@ -139,9 +158,20 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
     }
 }
 
-/// The total size of the values of these versions.
-pub(crate) fn total_value_bytes(siblings: &[Version]) -> usize {
-    siblings.iter().map(Version::value_bytes).sum()
+/// The total size of these versions, without the metadata of the first, which any response has room for.
+fn total_value_bytes(siblings: &[Version]) -> usize {
+    let metadata = siblings.iter().skip(1).map(|version| {
+        VERSION_BYTES
+            + version
+                .content_type
+                .as_ref()
+                .map_or(0, |text| text.as_str().len())
+    });
+    siblings
+        .iter()
+        .map(Version::value_bytes)
+        .chain(metadata)
+        .sum()
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 //!
 //! The size of a write is known before it arrives. The size of an answer is not, so a request reserves an
 //! estimate before it starts. Requests wait while their pool is full, which is backpressure on their
-//! clients. If the estimate was much too low, the large answers are refused.
+//! clients. If the estimate was much too low, the large answers are refused. A write has been applied by
+//! then, so its answer only loses its values.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, Limit, Response};
+use quorate_wire::{ErrorBody, GetReply, Limit, Response, WriteReply, frame::ANSWER_BYTES_MAX};
 use tokio::time::timeout;
 
 use crate::{
@@ -52,19 +53,16 @@ impl Buffers {
         }
     }
 
-    /// Replaces the answer to a get or query by a refusal if `pool` has no room for it, or if it would
-    /// exceed the `room` of its connection. Then calls `count`.
-    pub(crate) fn refuse_if_no_room(
+    /// Calls [`shorten_response`] if `pool` has no room for a response, or if it would exceed the `room` of
+    /// its connection.
+    pub(crate) fn fit_response(
         pool: &BytePool,
         response: &mut Response,
         room: usize,
         count: impl FnOnce(Limit),
     ) {
-        if let bytes @ TINY_BYTES.. = response_bytes(response)
-            && (room < bytes || pool.is_exhausted())
-        {
-            count(Limit::AnswerBytes);
-            *response = Response::Error(overloaded(Limit::AnswerBytes));
+        if room.min(ANSWER_BYTES_MAX) < response_bytes(response) || pool.is_exhausted() {
+            shorten_response(response, Limit::AnswerBytes, count);
         }
     }
 
@@ -96,30 +94,50 @@ impl Buffers {
             )));
         };
         let response = ask().await?;
-        Ok(self.charge_response(user, &pool, response, metrics))
+        Ok(self.charge_response(user, response, metrics))
     }
 
-    /// Counts the values of an answer in the user's `pool`. Returns a refusal instead if that has no room.
+    /// Counts the values of an answer in the user's pool. Shortens the answer if that has no room.
     pub(crate) fn charge_response(
         &self,
         user: &str,
-        pool: &BytePool,
         mut response: Response,
         metrics: &Metrics,
     ) -> Response {
-        Self::refuse_if_no_room(pool, &mut response, usize::MAX, |limit| {
+        let pool = &self.answers.of(user);
+        Self::fit_response(pool, &mut response, usize::MAX, |limit| {
             metrics.count_refused(limit);
         });
-        if let Response::Got(got) = &mut response {
-            for sibling in &mut got.siblings {
-                sibling.value = sibling
-                    .value
-                    .take()
-                    .map(|value| self.charge_answer(user, value));
+        if let Response::Got(GetReply { siblings, .. })
+        | Response::Written(WriteReply { siblings, .. }) = &mut response
+        {
+            for sibling in siblings {
+                // The conflicts live as long as the value.
+                let bytes = sibling.value_bytes();
+                if let Some(value) = sibling.value.take_if(|_| TINY_BYTES < bytes) {
+                    sibling.value = Some(pool.charge(bytes).attach_to_bytes(value));
+                }
             }
         }
         response
     }
+}
+
+/// Handles a response that exceeds `limit`, for all ports. A write keeps its outcome and omits its values. A
+/// read is rejected, and `count` is called. A tiny response stays as it is.
+pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: impl FnOnce(Limit)) {
+    if response_bytes(response) < TINY_BYTES {
+        return;
+    }
+    if let Response::Written(written) = response {
+        return written.omit_values();
+    }
+    count(limit);
+    let mut error = overloaded(limit);
+    if limit == Limit::BatchAnswerBytes {
+        error.message = format!("limit {limit} is reached: ask for this key in another batch");
+    }
+    *response = Response::Error(error);
 }
 
 /// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.

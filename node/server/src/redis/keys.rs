@@ -22,7 +22,7 @@ use quorate_redis::{
 };
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
-    Name, Request, Response,
+    Name, Request, Response, WriteGuard,
     bulk_load::{contents_name, split_contents_name},
     frame::VALUE_BYTES_MAX,
 };
@@ -44,9 +44,6 @@ use crate::{
     net::buffers::refuse_for_memory,
 };
 
-/// How long a bucket's settings are cached.
-const SETTINGS_TTL: Duration = Duration::from_secs(5);
-
 /// The most queues that share a task, and so a thread.
 const QUEUES_PER_TASK: usize = 64;
 /// How long a step of a command on many keys waits for the memory of its read. It mostly waits for the
@@ -59,6 +56,8 @@ const STEP_BACKOFF: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) bucket: String,
+    /// The id of the bucket whose settings these are.
+    id: u64,
     pub(super) kind: BucketKind,
     /// The bucket's default time to live, in milliseconds.
     ttl_ms: Option<u64>,
@@ -70,6 +69,7 @@ impl Database {
     pub(super) fn pinned(&self, id: u64) -> Self {
         Self {
             bucket: contents_name(&self.bucket, id),
+            id,
             ..*self
         }
     }
@@ -84,7 +84,9 @@ impl Database {
     }
 }
 
-type BucketAndKey = (Arc<str>, Name);
+/// The name of a bucket, a key, and the id of the bucket. A recreated bucket may have another mode, so it
+/// gets new queues.
+type BucketAndKey = (Arc<str>, Name, u64);
 
 /// Where the replies to a submission go, and the memory that is counted for them.
 struct ReplySender {
@@ -135,7 +137,8 @@ pub(super) struct KeyQueues {
 struct QueueTable {
     /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
     arrived: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
-    databases: BTreeMap<u32, (Instant, Arc<Database>)>,
+    /// The databases, each with the epoch of the configuration for which it is valid.
+    databases: BTreeMap<u32, (u64, Arc<Database>)>,
     env: Env,
 }
 
@@ -189,6 +192,9 @@ impl KeyQueues {
         batcher: Option<&Batcher>,
         mut request: Request,
     ) -> Result<Response, ErrorBody> {
+        if let Request::Put(write) | Request::Delete(write) = &mut request {
+            write.guard = Some(WriteGuard::BucketId(queue_key.2));
+        }
         // Another user's commands may have joined the queue, and must not use the opener's quotas.
         let batcher = batcher.filter(|batcher| batcher.from.name == caller.user);
         let step =
@@ -240,7 +246,9 @@ impl KeyQueues {
         inner
             .databases
             .get(&number)
-            .is_some_and(|(_, database)| !database.kind.is_sorted)
+            .is_some_and(|(epoch, database)| {
+                *epoch == self.host.ring_epoch() && !database.kind.is_sorted
+            })
     }
 
     async fn send_request_as(
@@ -330,7 +338,7 @@ impl KeyQueues {
             key: Bytes::copy_from_slice(&name.key),
             ..name
         };
-        let queue_key = (Arc::from(&*database.bucket), name);
+        let queue_key = (Arc::from(&*database.bucket), name, database.id);
         match self.inner().arrived.entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
@@ -490,8 +498,9 @@ impl KeyQueues {
         user: &Principal,
         number: u32,
     ) -> Result<Arc<Database>, Reply> {
-        if let Some((since, database)) = self.inner().databases.get(&number)
-            && since.elapsed() < SETTINGS_TTL
+        let epoch = self.host.ring_epoch();
+        if let Some((valid_in, database)) = self.inner().databases.get(&number)
+            && *valid_in == epoch
         {
             return Ok(database.clone());
         }
@@ -508,10 +517,6 @@ impl KeyQueues {
                     .send_bucket_request(user, BucketChange::Create(options).of(&name))
                     .await
                 {
-                    // Another client has created the bucket meanwhile.
-                    Err(error) if error.code == ErrorCode::Conflict => {
-                        self.send_bucket_request(user, show()).await
-                    }
                     // This user may not create the bucket. Return an error instead of treating the database
                     // as empty: the bucket may exist, and this node may just not have heard of it yet.
                     Err(error) if error.code == ErrorCode::Denied => {
@@ -521,7 +526,9 @@ impl KeyQueues {
                              --value-bytes-max 4MiB"
                         )));
                     }
-                    created => created,
+                    Err(error) if error.code != ErrorCode::Conflict => Err(error),
+                    // This client or another has created the bucket. Only `Show` returns its id.
+                    Ok(_) | Err(_) => self.send_bucket_request(user, show()).await,
                 }
             }
             shown => shown,
@@ -529,6 +536,7 @@ impl KeyQueues {
         let info = info.map_err(|error| reply_of(&error))?;
         let database = Arc::new(Database {
             bucket: name,
+            id: info.id.ok_or_else(unexpected_response)?,
             kind: BucketKind {
                 mode: info.mode,
                 is_sorted: info.sorted,
@@ -536,7 +544,7 @@ impl KeyQueues {
             ttl_ms: Some(info.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
             value_bytes_max: info.value_bytes_max as usize,
         });
-        let entry = (Instant::now(), database.clone());
+        let entry = (epoch, database.clone());
         self.inner().databases.insert(number, entry);
         Ok(database)
     }

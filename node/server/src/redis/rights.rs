@@ -79,15 +79,15 @@ pub(super) fn check_channel(
 ) -> Result<(), ErrorBody> {
     access.check(
         user,
-        Right::new(role, Resource::Bucket(&channel_bucket(name))),
+        Right::new(role, Resource::Channel(&channel_prefix(name))),
     )
 }
 
-/// Returns the bucket whose grants hold for a channel: its name up to the first colon.
+/// Returns the part of a channel's name that grants are compared with: the text up to the first colon.
 ///
 /// That also suits a pattern. No name in a grant has a character that is special in a pattern. So a grant
 /// covers the result only if the pattern spells out the granted text, as every matching channel then does.
-fn channel_bucket(channel: &[u8]) -> Cow<'_, str> {
+fn channel_prefix(channel: &[u8]) -> Cow<'_, str> {
     let head = &channel[..channel.len().min(BUCKET_NAME_BYTES_MAX + 1)];
     String::from_utf8_lossy(head.split(|byte| *byte == b':').next().unwrap_or(head))
 }

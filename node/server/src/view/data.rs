@@ -124,6 +124,9 @@ pub struct VersionView<'a> {
     value: Option<ValueView<'a>>,
     #[serde(skip_serializing_if = "Not::not")]
     tombstone: bool,
+    /// The number of conflicting fields that `conflicts` omits, because their pointers are too long.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted_conflicts: Option<u32>,
 }
 
 impl<'a> VersionView<'a> {
@@ -137,6 +140,7 @@ impl<'a> VersionView<'a> {
             content_type: version.content_type.as_ref().map(ContentType::as_str),
             value: version.value.as_deref().map(ValueView::new),
             tombstone: version.tombstone,
+            omitted_conflicts: Some(version.omitted_conflicts).filter(|count| *count > 0),
         }
     }
 
@@ -274,6 +278,10 @@ pub struct WriteView<'a> {
     /// The sum after an increment.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
+    /// True if the write succeeded, but the response had no room for the key's values. `context` is then
+    /// empty, so read the key before replacing them.
+    #[serde(skip_serializing_if = "Not::not")]
+    values_omitted: bool,
 }
 
 impl<'a> WriteView<'a> {
@@ -297,6 +305,7 @@ impl<'a> WriteView<'a> {
             conflicts: ConflictsView::of(&reply.siblings),
             version: reply.version,
             value: reply.number.filter(|_| !is_document),
+            values_omitted: reply.unread_context.is_some(),
         }
     }
 }

@@ -185,6 +185,7 @@ impl ImportArgs {
         retry_for: Option<Duration>,
     ) -> Result<ImportReport, Failure> {
         let began = Instant::now();
+        let client = &quorate_client::tools::planned_for(client, &bucket);
         if self.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";

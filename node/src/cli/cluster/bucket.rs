@@ -349,8 +349,8 @@ impl BucketCommand {
                 let info = client.admin().roll_back(bucket, contents).await?;
                 if info
                     .kept()
-                    .iter()
-                    .any(|kept| kept.previous && kept.may_have_late_writes)
+                    .first()
+                    .is_some_and(|kept| kept.may_have_late_writes)
                 {
                     note(
                         "an unreachable node keeps serving the version from before the rollback \

@@ -51,6 +51,11 @@ pub(super) fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> V
         .version
         .map(|version| format!("version {version}  "));
     let mut lines = vec![format!("ok  {}{durable}", version.unwrap_or_default())];
+    if written.unread_context.is_some() {
+        lines.push(
+            "    the response had no room for the key's values; use get to read them".to_owned(),
+        );
+    }
     let values = || {
         written
             .siblings

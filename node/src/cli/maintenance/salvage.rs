@@ -324,12 +324,12 @@ async fn put(
 ) -> Result<(), ErrorBody> {
     let seed = [&row.id[..], version.dot.as_bytes()].concat();
     let op_id = OpId::from_hash(xxh3_128(&seed).to_be_bytes());
-    let mode = client
+    let info = client
         .admin()
         .bucket(bucket(row))
         .await
-        .map_err(tools::body)?
-        .mode;
+        .map_err(tools::body)?;
+    let (client, mode) = (&tools::planned_for(client, &info), info.mode);
     let put = match mode {
         Mode::Document => return put_document(client, row, version).await,
         Mode::Counter => client

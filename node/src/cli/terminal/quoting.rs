@@ -175,14 +175,18 @@ pub(crate) fn is_program(word: &OsString) -> bool {
 
 /// Describes each field of a document that has conflicts, with the values that are not shown.
 pub(crate) fn show_conflicts(version: &Version) -> impl Iterator<Item = String> {
-    version.conflicts.iter().map(|(pointer, values)| {
+    let omitted = version.omitted_conflicts;
+    let more =
+        (omitted > 0).then(|| format!("conflicts in {omitted} more fields; use get to list them"));
+    let listed = version.conflicts.iter().map(|(pointer, values)| {
         let values: Vec<_> = values.iter().map(|value| show_value(value)).collect();
         format!(
             "conflict in {}: also {}",
             show_value(pointer.as_bytes()),
             values.join(", ")
         )
-    })
+    });
+    listed.chain(more)
 }
 
 #[cfg(test)]

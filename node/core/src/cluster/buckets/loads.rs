@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_ring::{NodeId, RingEpoch};
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode,
+    BucketInfo, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
         BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
     },
@@ -210,6 +210,49 @@ impl Catalogue {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         Ok(false)
+    }
+
+    /// Checks that a write to `bucket` still goes where its sender has planned.
+    pub(crate) fn check_guard(
+        &self,
+        bucket: &Bucket,
+        guard: Option<WriteGuard>,
+    ) -> Result<(), ErrorBody> {
+        let name = &bucket.info.name;
+        let ticket = || {
+            let (of, _) = split_contents_name(name)?;
+            let load = self.entries.get(of)?.info.open_load()?;
+            (load.contents == *name).then_some(load.ticket)
+        };
+        let (expected, problem) = match guard {
+            Some(WriteGuard::BucketId(id)) if id != bucket.id.0 => {
+                (id, "was recreated or swapped after this write was planned")
+            }
+            Some(WriteGuard::LoadTicket(own)) if ticket() != Some(own) => (
+                own,
+                "was taken over by another bulk load, or its load has ended",
+            ),
+            Some(_) | None => return Ok(()),
+        };
+        Err(if self.was_ever_created(expected) {
+            let message = format!(
+                "bucket {name:?} {problem}; nothing was applied. See `quorate bucket show`"
+            );
+            ErrorBody::new(ErrorCode::UnknownBucket, message)
+        } else {
+            let message = format!(
+                "this node does not know the latest change to bucket {name:?} yet; nothing was applied. \
+                 Try again"
+            );
+            ErrorBody::new(ErrorCode::Unavailable, message)
+        })
+    }
+
+    /// After a load was taken over, lets its first owner still record that all nodes have stopped writes.
+    pub(crate) fn keep_pending_stop(&mut self, name: &str, before: &Self) {
+        if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
+            entry.hidden.stopped_in = entry.hidden.stopped_in.or(old.hidden.stopped_in);
+        }
     }
 
     /// Applies a change that is proposed for `epoch`, and returns the bucket's settings.

@@ -9,7 +9,7 @@
 
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
-    AccessChange, BucketChange, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+    AccessChange, BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
     bulk_load::LoadChange,
 };
 
@@ -24,6 +24,7 @@ use crate::{
             voting::VotersUp,
         },
     },
+    model::gate,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
@@ -59,11 +60,17 @@ fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterC
 /// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.
 fn plan_confirmed_stop(
     cx: &Cx<'_>,
-    name: &str,
+    bucket: &BucketInfo,
     epoch: RingEpoch,
 ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
-    let info = next.confirm_stop(name, epoch)?;
+    let name = &bucket.name;
+    let mut info = next.confirm_stop(name, epoch)?;
+    // A client whose load was taken over meanwhile must not get the new owner's ticket.
+    let ticket = |info: &BucketInfo| info.open_load().map(|load| load.ticket);
+    if ticket(&info) != ticket(bucket) {
+        info.clone_from(bucket);
+    }
     let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
     let config = cx.cluster.config.defining(next.to_bytes().into(), note);
     Ok((config, Outcome::Bucket(Box::new(info))))
@@ -94,9 +101,7 @@ impl RingChange {
                 Definition::Bucket { name, change } => {
                     self.plan_bucket_change(cx, directory, key, name, change)
                 }
-                Definition::Stopped { bucket, epoch } => {
-                    plan_confirmed_stop(cx, &bucket.name, *epoch)
-                }
+                Definition::Stopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
                 Definition::Access(change) => self.plan_access_change(cx, directory, change),
             };
             let Some(op) = operations.get::<DefineOp>(key) else {
@@ -136,6 +141,11 @@ impl RingChange {
             BucketChange::DropIndex(index) => next.drop_index(name, index)?,
             BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
         };
+        if matches!(change, BucketChange::Load(LoadChange::Begin { .. }))
+            && gate::LOAD_TICKETS.is_open(cx.cluster.version())
+        {
+            next.keep_pending_stop(name, &cx.cluster.catalogue);
+        }
         self.check_majority(cx, directory, "buckets")?;
         // Another node may propose the same change. Put the request's id into the configuration's
         // note, to tell afterwards whose proposal was chosen.

@@ -96,6 +96,11 @@ pub(crate) enum Refusal {
         bytes: usize,
         bytes_max: usize,
     },
+    /// The record would have `bytes`, which exceeds the limit `record_bytes`.
+    RecordTooLarge {
+        bytes: usize,
+        bytes_max: usize,
+    },
     PreconditionFailed,
     /// The mode does not allow the result of the write. The text says why.
     Invalid(String),

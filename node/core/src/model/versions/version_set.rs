@@ -201,7 +201,7 @@ impl VersionSet {
     /// Returns the concurrent values that a merged version does not show, by their JSON pointers.
     #[must_use]
     pub fn conflicts(&self) -> Conflicts {
-        self.rules().conflicts()
+        self.rules().conflicts(usize::MAX).listed
     }
 
     /// True if some value has a time to live.

@@ -47,7 +47,9 @@ use crate::{
         gather::Gather,
         operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled_error},
     },
-    serve::{probe::probe_slow_replica, to_full_version, validate::check_not_dropped},
+    serve::{
+        complete_conflicts, probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
+    },
     storage::{RecordKey, feed::state_digest, identity::state::Lifecycle},
 };
 
@@ -80,6 +82,8 @@ pub(crate) struct ReadRules {
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
     /// answer, because fallback nodes hold only hints of recent writes.
     pub(crate) trusts_absence: bool,
+    /// True if the client has asked for the conflicts that are normally omitted.
+    pub(crate) all_conflicts: bool,
 }
 
 #[derive(Debug)]
@@ -136,6 +140,8 @@ pub(crate) struct ReadOp {
     /// How many of the pending repairs of the local record (`own_repairs`) began before the read was
     /// restarted, and so carry an outdated result.
     outdated_repairs: u32,
+    /// The memory that a read for a write has reserved. A client's read counts its memory in its origin.
+    reserved_bytes: usize,
 }
 
 impl ReadOp {
@@ -158,6 +164,7 @@ impl ReadOp {
             },
             sloppy: false,
             trusts_absence: true,
+            all_conflicts: false,
         };
         Self::start(cx, handle, ReadFor::Recovery, record_key, rules, deadline).ok()
     }
@@ -195,6 +202,7 @@ impl ReadOp {
             gc_epoch,
             own_repairs: 0,
             outdated_repairs: 0,
+            reserved_bytes: 0,
         };
         op.damage = cx.replica.damage_id(&op.record_key);
         op.own_suspect = op.is_recovery();
@@ -334,11 +342,15 @@ impl ReadOp {
         copy: FetchedCopy,
         counts: bool,
     ) -> Flow {
-        if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
-            (&mut self.reader, &copy)
-            && let Err(error) = cx.reserve_record_memory(origin, stored)
-        {
-            return self.end(cx, Err(error));
+        if let FetchedCopy::Full(stored) = &copy {
+            let reserved = match &mut self.reader {
+                ReadFor::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
+                ReadFor::Inner(_) => cx.reserve_memory_for_write(&mut self.reserved_bytes, stored),
+                ReadFor::Recovery => Ok(()),
+            };
+            if let Err(error) = reserved {
+                return self.end(cx, Err(error));
+            }
         }
         let counts = counts || self.try_count_as_fallback(cx, node);
         self.calls.record(node, Answer::Copy { copy, counts });
@@ -588,6 +600,7 @@ impl ReadOp {
         match &self.reader {
             ReadFor::Recovery => {}
             ReadFor::Inner(parent) => {
+                cx.release_memory(self.reserved_bytes);
                 let outcome = match result {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
                     Err(error) => ReadOutcome::Failed(error),
@@ -609,12 +622,16 @@ impl ReadOp {
         } else {
             0
         };
+        let mut reply = to_get_reply_at(cx, &self.record_key, merged, now_ms);
+        if self.rules.all_conflicts {
+            complete_conflicts(merged, &mut reply.siblings);
+        }
         Ok(GetReply {
             digest: feed_digest(self.notifiers(), &self.record_key, merged),
             asked: u8::try_from(self.calls.asked().count()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
-            ..to_get_reply_at(cx, &self.record_key, merged, now_ms)
+            ..reply
         })
     }
 

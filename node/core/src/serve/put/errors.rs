@@ -1,9 +1,17 @@
 //! Builds the errors that a failed write returns to its client.
 
-use quorate_wire::{ErrorBody, ErrorCode, Limit};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Mode};
 
 use super::{WriteOp, WritePhase};
 use crate::{cluster::hybrid_clock, replica::Refusal, runtime::context::Cx};
+
+fn limit_error(limit: Limit) -> ErrorBody {
+    let message = hybrid_clock::explain_clock_limit(limit).map_or_else(
+        || format!("limit {limit} is reached; nothing was applied. Try again later"),
+        |why| format!("{why}; nothing was applied. Try again later"),
+    );
+    ErrorBody::overloaded(limit, message)
+}
 
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
@@ -67,17 +75,31 @@ impl WriteOp {
         }
     }
 
+    fn too_large_error(&self, bytes: usize, bytes_max: usize) -> ErrorBody {
+        let key = &self.write.record_key;
+        let (code, advice) = match self.write.bucket.info.mode {
+            Mode::Siblings => (ErrorCode::TooManySiblings, "Merge its siblings first"),
+            Mode::Counter => (
+                ErrorCode::CounterFull,
+                "It is compacted after tombstone_age",
+            ),
+            Mode::Document | Mode::Lww | Mode::Strong => (
+                ErrorCode::InvalidArgument,
+                "Resolve conflicts or remove data first",
+            ),
+        };
+        let message = format!(
+            "key {key} would have {bytes} bytes including conflicts and metadata, and the limit \
+             record_bytes is {bytes_max}; nothing was applied. {advice}"
+        );
+        ErrorBody::new(code, message)
+    }
+
     /// Returns the error for a version that the local replica refused to create.
     pub(super) fn refusal_error(&self, cx: &Cx<'_>, refusal: &Refusal) -> ErrorBody {
         let key = &self.write.record_key;
         let (code, message) = match refusal {
-            Refusal::Limit(limit) => {
-                let message = hybrid_clock::explain_clock_limit(*limit).map_or_else(
-                    || format!("limit {limit} is reached; nothing was applied. Try again later"),
-                    |why| format!("{why}; nothing was applied. Try again later"),
-                );
-                return ErrorBody::overloaded(*limit, message);
-            }
+            Refusal::Limit(limit) => return limit_error(*limit),
             Refusal::OpIdReused => (
                 ErrorCode::OpIdReused,
                 format!("another write to key {key} already used this operation id; use a new id"),
@@ -90,8 +112,8 @@ impl WriteOp {
             Refusal::TooManySiblings(count) => (
                 ErrorCode::TooManySiblings,
                 format!(
-                    "key {key} has {count} siblings; read the key, merge them, and write the \
-                     result with the returned context"
+                    "key {key} has {count} siblings (limit siblings_max); read the key, merge them, and \
+                     write the result with the returned context"
                 ),
             ),
             Refusal::SiblingsTooLarge {
@@ -102,10 +124,13 @@ impl WriteOp {
                 ErrorCode::TooManySiblings,
                 format!(
                     "key {key} has siblings totalling {held} bytes, and {bytes} more would \
-                     exceed the limit of {bytes_max}; read the key, merge them, and write the \
-                     result with the returned context"
+                     exceed the limit siblings_bytes of {bytes_max}; nothing was applied. Read the key, \
+                     merge them, and write the result with the returned context"
                 ),
             ),
+            Refusal::RecordTooLarge { bytes, bytes_max } => {
+                return self.too_large_error(*bytes, *bytes_max);
+            }
             Refusal::PreconditionFailed => (
                 ErrorCode::Conflict,
                 format!("the precondition does not hold for key {key}; nothing was applied"),

@@ -340,7 +340,13 @@ impl ListingOp {
         let is_decided = !is_strong || strong::paxos_quorum(cx, &record).is_met(has_copy);
         let got = (is_everywhere && is_decided)
             .then(|| result_if_copies_agree(cx, &self.bucket, &record, &copies))
-            .flatten();
+            .flatten()
+            // Backups rely on complete values, so they must read such a document with a get.
+            .filter(|got| {
+                got.siblings
+                    .iter()
+                    .all(|version| version.omitted_conflicts == 0)
+            });
         let (key, sort) = record.parts();
         self.position = record;
         if copies.is_empty() || got.as_ref().is_some_and(|got| got.siblings.is_empty()) {

@@ -576,16 +576,10 @@ pub(crate) fn is_page_underfilled(request: &QueryRequest, page: &QueryReply) -> 
 }
 
 fn reply_size(got: &GetReply) -> usize {
-    let values = got
-        .siblings
-        .iter()
-        .filter_map(|version| version.value.as_ref());
+    let values = got.siblings.iter().map(quorate_wire::Version::value_bytes);
     let types = got
         .siblings
         .iter()
         .filter_map(|version| version.content_type.as_ref());
-    values
-        .map(Bytes::len)
-        .chain(types.map(|text| text.as_str().len()))
-        .sum()
+    values.chain(types.map(|text| text.as_str().len())).sum()
 }

@@ -479,6 +479,7 @@ impl ProposeOp {
         let is_last = state.version_number() == Some(number);
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
+            unread_context: None,
             context: sign_context(cx, &self.record_key, number),
             siblings: live
                 .map(|(dot, s)| to_client_version(dot, s, false))

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::{Client, admin::BulkLoad};
+use quorate_client::{Client, admin::BulkLoad, tools};
 use quorate_wire::{BucketInfo, ErrorCode, bulk_load::contents_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -175,7 +175,7 @@ impl SwapRun<'_> {
         let hidden = self.insist(|| admin.bucket(&load.contents)).await?;
         let report = self
             .args
-            .import_into(hidden, self.client, self.retry_for)
+            .import_into(hidden, &tools::loading(self.client, load), self.retry_for)
             .await?;
         if report.exit != 0 {
             return Ok((report, None));

@@ -22,7 +22,7 @@ pub(crate) mod write;
 use std::{mem, sync::Arc};
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, Conflicts, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
@@ -32,8 +32,8 @@ use self::{
 };
 pub use self::{hashes::FieldHashes, state::Document};
 use super::interface::{
-    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
-    unsupported_update,
+    BucketRules, ConflictList, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart,
+    WriteRules, unsupported_update,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
@@ -162,8 +162,8 @@ impl RecordRules for Document {
         !self.has_dot(set, &|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
     }
 
-    fn conflicts(&self) -> Conflicts {
-        View::of(self).conflicts()
+    fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
+        View::of(self).conflicts(pointer_bytes_max)
     }
 
     /// Counts the top-level fields that have appeared or disappeared.

@@ -1,5 +1,6 @@
 //! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
 
+use bytes::Bytes;
 use quorate_wire::{BucketInfo, Conflicts, ErrorBody, ErrorCode, Update, WriteRequest};
 
 use super::{
@@ -166,6 +167,36 @@ pub(crate) enum Compaction<'a> {
     Fold(&'a Counter),
 }
 
+/// The conflicts of a record, as far as their JSON pointers fit into a given number of bytes.
+#[derive(Debug, Default)]
+pub(crate) struct ConflictList {
+    pub(crate) listed: Conflicts,
+    /// The number of conflicting fields that are not listed.
+    pub(crate) omitted: u32,
+    /// The bytes of all pointers and values, listed or not.
+    pub(crate) total_bytes: usize,
+    pointer_bytes_left: usize,
+}
+
+impl ConflictList {
+    pub(super) fn within(pointer_bytes_max: usize) -> Self {
+        Self {
+            pointer_bytes_left: pointer_bytes_max,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn add(&mut self, pointer: &str, values: Vec<Bytes>) {
+        self.total_bytes += pointer.len() + values.iter().map(Bytes::len).sum::<usize>();
+        if let Some(left) = self.pointer_bytes_left.checked_sub(pointer.len()) {
+            self.pointer_bytes_left = left;
+            self.listed.insert(pointer.to_owned(), values);
+        } else {
+            self.omitted += 1;
+        }
+    }
+}
+
 /// What a mode says about one record. `self` is the mode's own state within `set`.
 ///
 /// The defaults are those of a dotted version vector set. [`VersionSet`] documents the methods that it
@@ -193,8 +224,8 @@ pub(crate) trait RecordRules {
         !self.has_dot(set, &|dot| !context.vector.covers(dot))
     }
 
-    fn conflicts(&self) -> Conflicts {
-        Conflicts::new()
+    fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
+        ConflictList::within(pointer_bytes_max)
     }
 
     /// Counts what a write at `now_ms` has changed, which made this state from `before`.

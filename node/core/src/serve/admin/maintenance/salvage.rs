@@ -13,7 +13,7 @@ use crate::{
     },
     model::key::successor,
     runtime::context::Cx,
-    serve::to_full_version,
+    serve::{complete_conflicts, to_full_version},
     storage::{
         format,
         quarantine::{self, Quarantined},
@@ -81,6 +81,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
                     .push(to_full_version(&record.version_set, dot, sibling, live));
                 row.ttls_ms.push(ttl);
             }
+            complete_conflicts(&record.version_set, &mut row.versions);
             row.damaged = false;
         }
     }

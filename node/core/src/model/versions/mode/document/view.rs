@@ -5,13 +5,12 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use quorate_wire::Conflicts;
 
 use super::{
     hashes::{FieldHashes, PathHash},
     state::{Content, Document, Entry, Expiry, Field},
 };
-use crate::model::json;
+use crate::model::{json, versions::mode::ConflictList};
 
 /// What a reader sees in a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,16 +128,17 @@ impl<'a> View<'a> {
     }
 
     /// Returns the distinct values that are not shown, those of the highest rank first.
-    pub(super) fn conflicts(self) -> Conflicts {
-        let mut conflicts = Conflicts::new();
-        self.collect_conflicts(self.root, &mut Vec::new(), &mut conflicts);
+    pub(super) fn conflicts(self, pointer_bytes_max: usize) -> ConflictList {
+        let mut conflicts = ConflictList::within(pointer_bytes_max);
+        self.collect_conflicts(self.root, &mut String::new(), &mut conflicts);
         conflicts
     }
 
-    fn collect_conflicts(self, field: &'a Field, path: &mut Vec<&'a str>, out: &mut Conflicts) {
+    fn collect_conflicts(self, field: &'a Field, pointer: &mut String, out: &mut ConflictList) {
+        let parent_bytes = pointer.len();
         let may_have_any = |child: &&Field| child.entries.len() > 1 || !child.children.is_empty();
         for child in field.children.iter().filter(may_have_any) {
-            path.push(child.name());
+            pointer.push_str(&json::pointer([child.name()]));
             let shown = self.shown(child);
             let mut losers: Vec<_> = self
                 .candidates(child)
@@ -154,10 +154,10 @@ impl<'a> View<'a> {
                 }
             }
             if !texts.is_empty() {
-                out.insert(json::pointer(path.iter()), texts);
+                out.add(pointer, texts);
             }
-            self.collect_conflicts(child, path, out);
-            path.pop();
+            self.collect_conflicts(child, pointer, out);
+            pointer.truncate(parent_bytes);
         }
     }
 

@@ -251,19 +251,20 @@ fn check_growth(
         (size.unwrap_or_default(), text.map_or(0, Bytes::len))
     });
     let text_max = edit.bytes_max as usize;
-    for (had, has, max, unit) in [
-        (old.fields, new.fields, edit.fields_max, "fields"),
-        (old_text, new_text, text_max, "bytes"),
+    for (had, has, max, unit, limit) in [
         (
-            old.bytes,
-            new.bytes,
-            admission.siblings_bytes_max.max(text_max),
-            "bytes including conflicting values",
+            old.fields,
+            new.fields,
+            edit.fields_max,
+            "fields",
+            "document_fields",
         ),
+        (old_text, new_text, text_max, "bytes", "value_bytes_max"),
     ] {
         if has > max.max(had) {
             return Err(Refusal::Invalid(format!(
-                "the document would have {has} {unit}, and the limit is {max}, so remove fields first"
+                "the document would have {has} {unit}, and the limit is {max} ({limit}), so remove \
+                 fields first"
             )));
         }
     }

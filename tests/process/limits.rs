@@ -1,0 +1,99 @@
+//! Responses that exceed their limits, and requests that depend on a name or on remembered settings.
+
+use quorate_harness::{
+    Dev, WAIT_MAX,
+    http::HttpClient,
+    redis::{Redis, begins},
+    wait_until, words,
+};
+use serde_json::{Value, json};
+
+#[test]
+fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
+    let dev = Dev::shared_with("full-batch");
+    let web = HttpClient::of(&dev, 1);
+    // JSON writes each of these bytes as six.
+    let large = web.put("/kv/full-batch/k?w=3&timeout=60s", &vec![1; 1_000_000], &[]);
+    assert_eq!(large.status, 200);
+    let put = json!({ "op": "put", "bucket": "full-batch", "key": "k", "value": "v" });
+    let batch = json!({ "timeout": "60s", "operations": vec![put; 4] }).to_string();
+    let response = web.post("/kv/_batch", batch.as_bytes());
+    assert!(response.body.len() < 16 << 20);
+    let results = &response.json()["results"];
+    assert!((0..4).all(|at| results[at]["status"] == 200));
+    assert_eq!(results[3]["values_omitted"], true);
+    assert_eq!(results[3]["context"], "");
+}
+
+#[test]
+fn an_export_has_the_conflicts_that_other_responses_omit() {
+    let dev = Dev::shared();
+    dev.insist(&words("bucket create long-paths --mode document"));
+    let web = HttpClient::of(&dev, 1);
+    let [_, written] = [1, 2].map(|value| {
+        let fields = (0..200)
+            .map(|field| (field.to_string(), value))
+            .collect::<Value>();
+        let document = json!({ "~".repeat(1_000): fields }).to_string();
+        let unread = [("X-Quorate-Context", "")];
+        web.put(
+            "/kv/long-paths/k?w=3&timeout=60s",
+            document.as_bytes(),
+            &unread,
+        )
+        .json()
+    });
+    assert_eq!(written["siblings"][0]["omitted_conflicts"], 70);
+    let line: Value =
+        serde_json::from_slice(&dev.output(&words("export long-paths")).stdout).unwrap();
+    assert_eq!(line["conflicts"].as_object().unwrap().len(), 200);
+}
+
+#[test]
+fn redis_follows_a_recreated_bucket_and_reads_no_bucket_id_into_a_channel() {
+    let dev = Dev::of(1);
+    let mut admin = Redis::ready(&dev, 1);
+    assert_eq!(admin.ask("SET k v"), "+OK");
+    dev.ok(&words("bucket drop redis --yes"));
+    dev.ok(&words("bucket create redis"));
+    // In a strong bucket, `SET` needs no context. Here that would create siblings.
+    for command in ["SET k 1", "SET k 2"] {
+        assert_eq!(admin.ask(command), "+OK");
+    }
+    assert_eq!(admin.ask("GET k"), "2");
+
+    dev.ok(&words("access grant shop --write shop"));
+    let [mut app, mut shop] = ["app", "shop --scoped"].map(|user| {
+        let made = dev.ok(&words(&format!(
+            "tls token --ca quorate-dev/ca --role write --name {user}"
+        )));
+        Redis::connect(
+            dev.ports.redis(1),
+            made.json["token"].as_str().unwrap(),
+            WAIT_MAX,
+        )
+        .unwrap()
+    });
+    assert_eq!(app.ask("PUBLISH room@42 hello"), 0);
+    for command in ["SUBSCRIBE shop@42:orders", "PSUBSCRIBE shop@42:*"] {
+        assert!(begins(&shop.ask(command), "-NOPERM"), "{command}");
+    }
+}
+
+#[test]
+fn a_rollback_warns_about_an_unreachable_node() {
+    let dev = Dev::start();
+    let swap = dev.feed(&words("import default - --swap --format tsv"), b"k\tv\n");
+    assert!(swap.status.success(), "{swap:?}");
+    dev.node("kill", 3);
+    for node in [1, 2] {
+        wait_until("n3 is down", || {
+            dev.through(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
+        });
+    }
+    let rollback = dev.output(&words("bucket rollback default --timeout 60s"));
+    assert!(
+        String::from_utf8_lossy(&rollback.stderr).contains("an unreachable node"),
+        "{rollback:?}"
+    );
+}
