@@ -83,7 +83,8 @@ impl Written {
     }
 
     /// In a document bucket: returns the document after the write, merged with the other writes that its
-    /// coordinator knew. `None` if no document is left or the response had no room for it, and in other modes.
+    /// coordinator knew. `None` if no document is left or the response had no room for it, and in other
+    /// modes.
     pub fn document(&self) -> Option<&Sibling> {
         self.document.as_deref()
     }

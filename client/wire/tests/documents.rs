@@ -1,6 +1,6 @@
-//! The bytes of patches and conflicts.
+//! The bytes of patches, conflicts and guards.
 
-use quorate_wire::{Conflicts, Mode, Update, Version};
+use quorate_wire::{Conflicts, Mode, Request, Update, Version, WriteGuard, WriteRequest};
 
 #[test]
 fn documents_have_these_bytes() {
@@ -13,4 +13,17 @@ fn documents_have_these_bytes() {
     let bytes = rmp_serde::to_vec_named(&version).unwrap();
     assert!(bytes.ends_with(b"\xa9conflicts\x81\xa2/a\x91\xc4\x041.10"));
     assert_eq!(rmp_serde::from_slice::<Version>(&bytes).unwrap(), version);
+}
+
+#[test]
+fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
+    let write = WriteRequest {
+        guard: Some(WriteGuard::LoadTicket(7)),
+        ..WriteRequest::default()
+    };
+    let bytes = rmp_serde::to_vec_named(&write).unwrap();
+    assert!(bytes.ends_with(b"\xa5guard\x81\xabload_ticket\x07"));
+    let put = Request::Put(write);
+    assert_eq!(*put.for_protocol(2), put);
+    assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
 }

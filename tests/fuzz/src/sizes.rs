@@ -4,7 +4,10 @@
 //! same key, so that one mutation changes the depth, width or length of a whole document.
 
 use bytes::{Bytes, BytesMut};
-use quorate_core::model::limits::{Limits, RECORD_METADATA_BYTES};
+use quorate_core::{
+    message::Message,
+    model::limits::{Limits, RECORD_METADATA_BYTES},
+};
 use quorate_wire::{
     ExplainRequest, GetReply, GetRequest, Mode, Request, Response, Update, WriteRequest,
     version::POINTER_BYTES_MAX,
@@ -121,7 +124,6 @@ impl Run {
     }
 
     fn check_record(&mut self) {
-        // This request makes the replicas send their whole records.
         let WriteRequest {
             bucket,
             key,
@@ -129,12 +131,19 @@ impl Run {
             timeout_ms,
             ..
         } = self.template.clone();
-        self.cluster.ask(Request::Explain(ExplainRequest {
+        self.cluster.begin(Request::Explain(ExplainRequest {
             bucket,
             key,
             sort,
             timeout_ms,
         }));
+        // Make the replicas send their records with the values.
+        for sent in &mut self.cluster.network {
+            if let Message::Fetch { request, .. } = &mut sent.message {
+                request.full_max = None;
+            }
+        }
+        self.cluster.finish();
         let bytes = self.cluster.largest_record;
         let is_admissible = self.has_merged || bytes <= SIBLINGS_BYTES_MAX + RECORD_METADATA_BYTES;
         assert!(
