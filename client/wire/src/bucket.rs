@@ -7,7 +7,7 @@ use crate::{
     bulk_load::{
         BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
     },
-    query::is_zero,
+    version::is_zero,
 };
 
 use super::words::words;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::version::Version;
+use super::version::{Version, is_zero};
 
 /// Asks for one page of items, in the order of their sort keys or of their terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,10 +77,6 @@ pub struct QueryReply {
     /// A hash of the items' sort keys and versions, for [waiting](crate::Watched::Items). Zero without items.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub digest: u64,
-}
-
-pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
-    *number == T::default()
 }
 
 /// An item of a collection, or a hit in an index, as a get would return it.

@@ -39,8 +39,12 @@ pub struct Version {
     #[serde(default, skip_serializing_if = "Conflicts::is_empty")]
     pub conflicts: Conflicts,
     /// The number of further fields with conflicts. They are not listed because of [`POINTER_BYTES_MAX`].
-    #[serde(default, skip_serializing_if = "crate::query::is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub omitted_conflicts: u32,
+}
+
+pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 impl Version {

@@ -169,16 +169,23 @@ pub(crate) struct Intent {
 }
 
 impl Intent {
-    /// Returns the limit `record_bytes` for this write. Deletes and renewals add no data, so they have none.
+    /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.
     pub(super) fn record_bytes_max(&self) -> usize {
-        let is_renewal = self.effect == Effect::Renew
-            || matches!(self.effect, Effect::EditDocument(edit) if edit.kind == EditKind::Renew);
-        if self.write.value.is_none() || is_renewal {
-            return usize::MAX;
+        let mut values_max = self.admission.siblings_bytes_max;
+        let adds_data = if let Effect::EditDocument(edit) = self.effect {
+            values_max = values_max.max(edit.bytes_max as usize);
+            edit.kind != EditKind::Renew
+        } else {
+            matches!(
+                self.effect,
+                Effect::AddSibling | Effect::AddMember | Effect::Overwrite | Effect::Increment(_)
+            )
+        };
+        if adds_data && self.write.value.is_some() {
+            values_max + RECORD_METADATA_BYTES
+        } else {
+            usize::MAX
         }
-        self.admission
-            .siblings_bytes_max
-            .saturating_add(RECORD_METADATA_BYTES)
     }
 }
 
