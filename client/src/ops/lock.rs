@@ -156,7 +156,7 @@ impl Lock {
                 Err(error) if error.retry() == Retry::AfterPause => sleep(PAUSE).await,
                 bucket => {
                     let bucket = bucket?;
-                    self.target.client = crate::tools::planned_for(&self.target.client, &bucket);
+                    self.target.client.guard = bucket.id.map(quorate_wire::WriteGuard::BucketId);
                     return Ok(bucket.mode);
                 }
             }
