@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::Phase;
+use quorate_ring::{Phase, Target};
 use quorate_sim::{
     Options,
     story::{
@@ -12,7 +12,10 @@ use quorate_sim::{
     },
     world::disk::Disk,
 };
-use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode};
+use quorate_wire::{
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, RingRequest,
+    StagedChange,
+};
 
 type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
@@ -142,7 +145,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 /// The new bucket has more replicas than any other, so the change gets further transfers.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_bucket_is_made_and_used_while_data_moves_but_a_drop_waits() {
+fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
     let mut story = with_long_timeouts(378, 1);
     let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.world.isolate(5);
@@ -150,7 +153,11 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_drop_waits() {
     story.wait(20_000);
     story.fill_bucket(2, "b", 5, 20);
     assert_eq!(story.config().phase, Phase::Moving);
-    let asked = story.start_bucket(2, BucketChange::Drop.of("b"));
+    let quorum = BucketOptions {
+        w: Some(1),
+        ..BucketOptions::default()
+    };
+    let asked = story.start_bucket(2, BucketChange::Set(quorum).of("default"));
     let told = story.hear_bucket(asked);
     assert_eq!(code(&told), Some(ErrorCode::Conflict), "{told:?}");
     story.world.network.restore_links();
@@ -168,6 +175,64 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_drop_waits() {
         assert!(is_found, "{got:?}");
     }
     story.end();
+}
+
+/// Drops "junk" and changes the TTL and a limit of "logs" during a stalled ring change, which then ends.
+fn change_buckets_while_moving(story: &mut Story) {
+    let options = BucketOptions {
+        ttl_ms: Some(3_600_000),
+        value_bytes_max: Some(1_000),
+        // A setting that stays the same is no reason to wait.
+        pw: Some(0),
+        ..BucketOptions::default()
+    };
+    for change in [
+        BucketChange::Drop.of("junk"),
+        BucketChange::Set(options).of("logs"),
+    ] {
+        let asked = story.start_bucket(0, change);
+        story
+            .hear_bucket(asked)
+            .expect("it does not wait for the ring");
+    }
+    story.wait(5_000);
+    assert_eq!(story.config().phase, Phase::Moving);
+    let disks = story.world.processes.iter().map(|process| &process.disk);
+    assert_eq!(disks.filter_map(Disk::objects).flatten().count(), 0);
+    story.world.network.restore_links();
+    story.wait_until_settled();
+    let logs = shown(story, 1, "logs").expect("it exists");
+    assert_eq!((logs.ttl_ms, logs.value_bytes_max), (3_600_000, 1_000));
+}
+
+#[test]
+fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_stalled() {
+    for n in [3, 5] {
+        let mut story = with_long_timeouts(379, 1);
+        story.fill_bucket(0, "junk", 2, 20);
+        let asked = story.start_bucket(0, create("logs", 3));
+        story.hear_bucket(asked).expect("the ring is stable");
+        if n != 3 {
+            for name in ["junk", "logs"].map(str::to_owned) {
+                let target = Target::Replicas(n);
+                let stage = RingRequest::Stage(StagedChange::Bucket { name, target });
+                story.ring(0, stage).expect("it is staged");
+            }
+        }
+        let digest = story.stage(0, &[(Stage::Join, 5)]);
+        story.world.network.set_cut(5, 2, true);
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.wait(5_000);
+        let rows = story
+            .ring(0, RingRequest::Transfers)
+            .expect("a status")
+            .transfers;
+        let joiner = rows.iter().find(|row| row.node == "n6").expect("a row");
+        assert_eq!(joiner.unreachable_source.as_deref(), Some("n3"));
+        change_buckets_while_moving(&mut story);
+        assert_eq!(replicas(&shown(&mut story, 5, "logs")), Some(n));
+        story.end();
+    }
 }
 
 /// Nodes learn that a bucket is dropped while their scrub reads its records; one node learns it when it

@@ -9,6 +9,7 @@ use super::{
     bucket::BucketInfo,
     error::ErrorBody,
     feed::FeedReply,
+    health::NodeCondition,
     maintenance::MaintenanceReply,
     name::Name,
     progress::{JobProgress, NodeJob},
@@ -379,6 +380,12 @@ pub struct NodeStatus {
     /// What keeps the node from collecting the tombstones that are due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gc_blocker: Option<GcBlocker>,
+    /// The node's health. Empty if it is healthy, has not responded, or runs release 0.3.0.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<NodeCondition>,
+    /// The nodes that were removed as dead, but have contacted this node within the last minute.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed_but_running: Vec<String>,
 }
 
 /// A member that blocks tombstone GC, which needs all members.
@@ -457,6 +464,9 @@ pub struct ClusterStatus {
     /// Set while the ring has fewer nodes than a bucket has replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under_replicated: Option<UnderReplicated>,
+    /// The former members that are still running, ordered by name. They are not in `nodes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub departed: Vec<NodeStatus>,
 }
 
 /// Buckets that have more replicas than the ring has nodes.

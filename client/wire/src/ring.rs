@@ -3,7 +3,7 @@
 use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
-use super::progress::JobProgress;
+use super::{health::ConditionKind, progress::JobProgress};
 
 /// A query or change of the ring. Changes are staged first; a commit applies all of them together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,6 +195,12 @@ pub struct TransferRow {
     /// The progress of the transfers, or else of the cleanup, while they run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<JobProgress>,
+    /// A health condition of the member that can stall a ring change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<ConditionKind>,
+    /// A node from which the member still needs data, and which it cannot reach.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_source: Option<String>,
 }
 
 /// The state of the ring: the answer to every ring request but `Plan`.

@@ -16,6 +16,7 @@ use crate::{
         access::AccessTable,
         addresses::AddressBook,
         buckets::{BadCatalogue, Bucket, Catalogue},
+        health::Health,
         heartbeats::Heartbeats,
         options::Options,
         pending::PendingMember,
@@ -40,6 +41,7 @@ pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
 mod floors;
+mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
@@ -98,6 +100,7 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) host_status: HostStatus,
+    pub(crate) health: Health,
     /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
@@ -142,6 +145,7 @@ impl Cluster {
             drained: None,
             stopping: None,
             host_status: HostStatus::default(),
+            health: Health::default(),
             gaps: Vec::new(),
         };
         cluster.update_remote_members();

@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
-use quorate_wire::{ErrorBody, ErrorCode, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
 use crate::{
     cluster::{buckets::BadCatalogue, pending::Welcome},
@@ -203,6 +203,20 @@ impl Node {
     pub fn handle_host_status(&mut self, host_status: HostStatus) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.set_host_status(out, host_status);
+    }
+
+    /// Replaces the health conditions that only the server can observe: those of the disk and the
+    /// certificates.
+    pub fn handle_host_conditions(&mut self, now: Moment, conditions: Vec<NodeCondition>) {
+        let cluster = &mut self.shared.cluster;
+        cluster.now = now;
+        let before = cluster.obstacle(cluster.me);
+        cluster.health.of_host = conditions;
+        if cluster.obstacle(cluster.me) != before {
+            self.parts
+                .rebalance
+                .broadcast_progress(&mut self.shared.cx());
+        }
     }
 
     /// Reports the store's gaps: token ranges in which damaged blocks were dropped. Call it before

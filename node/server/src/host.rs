@@ -12,6 +12,7 @@ mod batch;
 pub(crate) mod batcher;
 mod gauges;
 mod grants;
+pub(crate) mod health;
 mod load;
 mod membership;
 mod op_ids;
@@ -28,10 +29,7 @@ use std::{
     mem,
     path::PathBuf,
     pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll},
     time::Duration,
 };
@@ -238,8 +236,8 @@ impl Dialler {
 pub(super) struct DiskSpace {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
-    /// True if the disk had fewer than `free_min` free bytes at the last check.
-    pub(super) is_low: AtomicBool,
+    /// Wakes the health monitor after each check of the disk.
+    pub(super) checked: Notify,
     pub(super) watchdog: Arc<Watchdog>,
 }
 
@@ -649,7 +647,10 @@ impl Host {
         }
         DiskState {
             used: store.disk_bytes(),
-            free: fs4::available_space(&self.disk.dir).ok(),
+            free: self
+                .disk
+                .watchdog
+                .watch(|| fs4::available_space(&self.disk.dir).ok()),
             compaction: store.compaction(),
         }
     }
@@ -660,20 +661,6 @@ impl Host {
         let in_use = self.credentials_in_use();
         let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
-        if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
-            let free_mib = free.unwrap_or(0) >> 20;
-            let min_mib = self.disk.free_min >> 20;
-            if low {
-                tracing::warn!(
-                    free_mib,
-                    min_mib,
-                    "the disk is nearly full: this node rejects new values; delete data, free \
-                     space, or add nodes"
-                );
-            } else {
-                tracing::info!(free_mib, "the disk has space again");
-            }
-        }
         let credentials = self.credentials();
         let expiry = credentials.expiry();
         self.drive_node(|inner, _| {
@@ -696,6 +683,7 @@ impl Host {
             });
             inner.disk = disk;
         });
+        self.disk.checked.notify_one();
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
@@ -706,11 +694,6 @@ impl Host {
 
     pub(super) fn is_ready(&self) -> bool {
         self.inner().node.view().is_ready()
-    }
-
-    /// True while a read or a commit of the store hangs.
-    pub(super) fn is_disk_hanging(&self) -> bool {
-        self.disk.watchdog.has_hanging_call()
     }
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.

@@ -48,7 +48,7 @@ use axum::{
     routing::{get, post, put},
 };
 use quorate_core::{cluster::access::Right, message::ClientProtocol};
-use quorate_wire::ErrorCode;
+use quorate_wire::{ConditionKind, ErrorCode};
 use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::{HttpFrontend, HttpSettings};
@@ -163,43 +163,41 @@ async fn kv(State(web): HttpState, request: Request) -> Result<Response, HttpErr
     }
 }
 
-const DISK_HANGS: &str = "not ready: the disk hangs\n";
+/// Returns the response to a health check if this node is not ready, apart from the `tolerated` condition.
+fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(StatusCode, String)> {
+    let said = if web.host.is_ready() {
+        let condition = web.host.critical_condition();
+        let kind = condition
+            .filter(|found| Some(found.kind) != tolerated)?
+            .kind;
+        format!("not ready: {}\n", kind.summary())
+    } else {
+        "not ready\n".to_owned()
+    };
+    Some((StatusCode::SERVICE_UNAVAILABLE, said))
+}
 
 /// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
 /// `?admitted`.
-async fn ready(
-    State(web): HttpState,
-    request: Request,
-) -> Result<(StatusCode, &'static str), HttpError> {
+async fn ready(State(web): HttpState, request: Request) -> Result<(StatusCode, String), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
     if !must_be_admitted {
         unused::parameters(request).await?;
     }
-    Ok(if must_be_admitted && web.host.is_barred() {
-        (StatusCode::SERVICE_UNAVAILABLE, "waits to be staged\n")
-    } else if web.host.is_disk_hanging() {
-        (StatusCode::SERVICE_UNAVAILABLE, DISK_HANGS)
-    } else if web.host.is_ready() {
-        let rebuilding = web.host.is_rebuilding();
-        let said = if rebuilding {
-            "ready, rebuilding\n"
-        } else {
-            "ready\n"
-        };
-        (StatusCode::OK, said)
+    let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
+    let said = if web.host.is_rebuilding() {
+        "ready, rebuilding\n"
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
-    })
+        "ready\n"
+    };
+    Ok(not_ready(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, said.to_owned())))
 }
 
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
 /// that can work alone.
 async fn quorum(State(web): HttpState) -> (StatusCode, String) {
-    if !web.host.is_ready() || web.host.is_barred() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
-    }
-    if web.host.is_disk_hanging() {
-        return (StatusCode::SERVICE_UNAVAILABLE, DISK_HANGS.to_owned());
+    if let Some(refusal) = not_ready(&web, None) {
+        return refusal;
     }
     let (members, lost) = web.host.member_reachability();
     let reached = members - lost.len();

@@ -9,6 +9,7 @@ pub mod activity;
 pub mod cluster;
 pub mod data;
 pub mod error;
+pub mod health;
 pub mod ring;
 pub(crate) mod size;
 pub mod text;

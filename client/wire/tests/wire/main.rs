@@ -417,6 +417,7 @@ fn answers_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
                     ..NodeStatus::default()
                 }],
                 under_replicated: None,
+                departed: Vec::new(),
             }),
             "e70000006b0000010100000000000000\
              85ac636c75737465725f6e616d65a3646576aa636c75737465725f6964a23030a565706f\

@@ -227,7 +227,7 @@ impl AccessTable {
         match response {
             Response::Buckets(buckets) => buckets.retain(|bucket| may_read(&bucket.name)),
             Response::Status(status) => {
-                for node in &mut status.nodes {
+                for node in status.nodes.iter_mut().chain(&mut status.departed) {
                     node.building.retain(|build| may_read(&build.bucket));
                 }
                 status.under_replicated.take_if(|short| {

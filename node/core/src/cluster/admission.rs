@@ -18,7 +18,7 @@ use crate::{
 
 /// An applicant counts as down after this long without a request to join. It asks every ten seconds, but
 /// some of the members that it asks may be down.
-const APPLICANT_SILENCE_MAX: Duration = Duration::from_mins(1);
+pub(super) const APPLICANT_SILENCE_MAX: Duration = Duration::from_mins(1);
 
 impl Cluster {
     /// True if `node` may do nothing but ask to join. That can be this node itself.

@@ -99,6 +99,7 @@ impl Cluster {
             Some(known) => self.readmit(out, &known.clone(), member)?,
             None => self.admit_pending(out, member)?,
         }
+        self.record_sign_of_life(member.id);
         Ok(Welcome {
             cluster_name: self.name.clone(),
             ring: self.founding.to_bytes().into(),

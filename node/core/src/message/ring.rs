@@ -3,8 +3,8 @@
 //! Cluster configurations and staged changes are encoded in their own formats.
 
 use bytes::Bytes;
-use quorate_ring::RingEpoch;
-use quorate_wire::JobProgress;
+use quorate_ring::{NodeId, RingEpoch};
+use quorate_wire::{ConditionKind, JobProgress};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -39,6 +39,12 @@ pub struct Progress {
     pub job: Option<JobProgress>,
     /// The latest transfer share that the node knows.
     pub share: TransferShare,
+    /// A health condition of the node that can stall a ring change. Needs the gate `STALL_REPORTS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<ConditionKind>,
+    /// The unreachable source of an unfinished transfer. Needs the gate `STALL_REPORTS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_source: Option<NodeId>,
 }
 
 /// A request that a node answers once it has adopted a cluster configuration.

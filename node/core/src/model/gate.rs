@@ -45,5 +45,8 @@ impl Gate {
     }
 }
 
+/// The fields of a progress report that say why a ring change is stalled.
+pub const STALL_REPORTS: Gate = Gate::v2("reporting why a ring change is stalled");
+
 /// The request that restores a key from a backup.
 pub const RESTORE: Gate = Gate::v2("restoring a backup");

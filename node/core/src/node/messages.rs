@@ -63,6 +63,7 @@ impl Parts {
             Message::Ring { id, message } => {
                 if let RingMessage::Beat(progress) = &message {
                     shared.cluster.set_draining(from, progress.draining);
+                    shared.cluster.set_obstacle(from, progress.obstacle);
                 }
                 let directory = &mut self.directory;
                 self.rebalance.on_message(

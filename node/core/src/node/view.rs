@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::State;
 use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
 use quorate_wire::{
-    BucketInfo, GcBlocker, JobKind, NodeJob, NodeStatus, RingReply, UnderReplicated,
+    BucketInfo, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply, UnderReplicated,
 };
 
 use crate::{
@@ -48,6 +48,18 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn is_ready(self) -> bool {
         self.shared.cluster.ready && !self.is_draining() && !self.parts.failed
+    }
+
+    /// The health of this node: its conditions, with those that the server has observed first.
+    #[must_use]
+    pub fn conditions(self) -> Vec<NodeCondition> {
+        self.shared.cluster.conditions()
+    }
+
+    /// The free disk space in bytes, if it is too low to accept new values.
+    #[must_use]
+    pub fn free_bytes_if_low(self) -> Option<u64> {
+        self.shared.cluster.host_status.free_bytes_if_low()
     }
 
     /// True while the process shuts down, or an operator drains the node.
@@ -530,6 +542,9 @@ impl<'a> View<'a> {
         let corrupt = self.parts.damage_totals.found;
         let repaired = self.parts.damage_totals.repaired;
         let (behind_keys, oldest) = self.parts.anti_entropy.repair_backlog();
+        // The server's list is seconds old, and heartbeats show sooner that a connection works again.
+        let mut unreachable = self.shared.cluster.host_status.unreachable.clone();
+        unreachable.retain(|(name, _)| !self.reaches(NodeId::of_name(name)));
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
             id: Some(self.shared.replica.identity().uuid.to_string()),
@@ -546,8 +561,8 @@ impl<'a> View<'a> {
                 .map(|ms| ms / 1_000),
             quarantine: self.parts.directory.quarantine_totals().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
-            disk_low: self.shared.cluster.host_status.free_bytes_if_low(),
-            unreachable: self.shared.cluster.host_status.unreachable.clone(),
+            disk_low: self.free_bytes_if_low(),
+            unreachable,
             certificate_expires: self.shared.cluster.host_status.certificate_expires,
             issuer: self.shared.cluster.host_status.issuer.clone(),
             trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
@@ -570,6 +585,8 @@ impl<'a> View<'a> {
             building: self.parts.indexes.builds_in_progress(&self.shared.cluster),
             jobs: self.jobs(),
             gc_blocker: self.gc_blocker(),
+            conditions: self.conditions(),
+            removed_but_running: self.shared.cluster.removed_but_running(),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.name(peer), ago.as_secs())

@@ -1,17 +1,16 @@
-//! Reloads certificates and revoked tokens at SIGHUP, and warns of certificates that expire.
+//! Reloads certificates and revoked tokens at SIGHUP.
 //!
 //! Existing connections keep their certificates; new ones, in both directions, use the new
 //! certificates. If a file cannot be used, the old settings stay and the error is logged: the node must
 //! not stop because a file is just being replaced. Only new ids in `revoked_tokens` count even then.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 
 use quinn::Endpoint;
 use quorate_wire::CredentialId;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
-    time::interval,
 };
 use tokio_util::sync::CancellationToken;
 use toml::de::DeTable;
@@ -125,34 +124,4 @@ fn parse_revoked_leniently(text: &str) -> BTreeSet<CredentialId> {
             .flat_map(|list| list.iter())
             .filter_map(|id| id.get_ref().as_str()),
     )
-}
-
-/// How long before its expiry a certificate causes warnings.
-const WARN_BEFORE: Duration = Duration::from_hours(24 * 30);
-const WARN_EVERY: Duration = Duration::from_hours(24);
-
-/// Warns once a day of certificates that expire soon.
-pub(super) async fn watch_cert_expiry(host: Arc<Host>, ended: CancellationToken) {
-    let mut days = interval(WARN_EVERY);
-    while ended.run_until_cancelled(days.tick()).await.is_some() {
-        let expiry = host.certificate_expiry();
-        for (whose, end) in [("node", expiry.own), ("ca", expiry.ca)] {
-            let left = Duration::from_secs(end.saturating_sub(host.clock.now().wall_ms / 1_000));
-            let days = left.as_secs() / 86_400;
-            if left.is_zero() {
-                tracing::error!(
-                    whose,
-                    "a certificate has expired: new connections fail until it is renewed (quorate \
-                     tls renew) and reloaded (SIGHUP)"
-                );
-            } else if left < WARN_BEFORE {
-                tracing::warn!(
-                    whose,
-                    days,
-                    "a certificate expires soon: renew it (quorate tls \
-                    renew), then send SIGHUP"
-                );
-            }
-        }
-    }
 }

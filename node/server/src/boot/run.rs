@@ -11,7 +11,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,7 +22,7 @@ use quorate_wire::Hello;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
-    sync::{Semaphore, mpsc, watch},
+    sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
@@ -42,7 +42,7 @@ use crate::{
         store_thread::{self, StoreJoin, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskSpace, Host, HostParts, resident},
+    host::{Dialler, DiskSpace, Host, HostParts, health::HealthMonitor, resident},
     http::{self, HttpFrontend},
     net::{
         address,
@@ -418,7 +418,7 @@ fn build_server(
         disk: DiskSpace {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
-            is_low: AtomicBool::new(false),
+            checked: Notify::new(),
             watchdog,
         },
     }));
@@ -477,6 +477,13 @@ impl Server {
                 .clone()
                 .run_until_cancelled_owned(host.clone().run_credential_sweep()),
         );
+        let monitor = HealthMonitor {
+            host: host.clone(),
+            tls: self.public_tls.subscribe(),
+            http: self.http_settings.address.clone(),
+            redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
+        };
+        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run()));
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(frontend), listener));
@@ -491,7 +498,6 @@ impl Server {
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
-        tasks.spawn(reload::watch_cert_expiry(host.clone(), ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {

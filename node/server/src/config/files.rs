@@ -10,10 +10,10 @@ use std::{
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
-    tls::{Credentials, Identity, Role, is_private, open_server_config},
+    tls::{Credentials, Role, is_private, open_server_config},
     transport::EndpointKeys,
 };
-use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
 use super::{CertificateFiles, NodeConfig, ParseError, error::ServeError};
@@ -75,13 +75,28 @@ pub(crate) fn load_credentials(config: &NodeConfig) -> Result<Credentials, Serve
 pub(crate) struct PublicTls {
     pub(crate) redis: TlsAcceptor,
     pub(crate) http: TlsAcceptor,
+    pub(crate) redis_certificate: PublicCertificate,
+    pub(crate) http_certificate: PublicCertificate,
+}
+
+/// The certificate that one front end shows.
+pub(crate) struct PublicCertificate {
+    pub(crate) der: CertificateDer<'static>,
+    /// The setting that names the certificate; `None` if it is the node's own.
+    pub(crate) setting: Option<&'static str>,
 }
 
 impl PublicTls {
     pub(crate) fn load(config: &NodeConfig) -> Result<Self, ServeError> {
+        let (redis, redis_certificate) =
+            load_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?;
+        let (http, http_certificate) =
+            load_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?;
         Ok(Self {
-            redis: load_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?,
-            http: load_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?,
+            redis,
+            http,
+            redis_certificate,
+            http_certificate,
         })
     }
 }
@@ -89,21 +104,19 @@ impl PublicTls {
 /// Loads the certificate that `setting` names, or else the node's own.
 fn load_tls_acceptor(
     config: &NodeConfig,
-    setting: &str,
+    setting: &'static str,
     other: Option<&CertificateFiles>,
-) -> Result<TlsAcceptor, ServeError> {
+) -> Result<(TlsAcceptor, PublicCertificate), ServeError> {
     let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
         (&other.cert, &other.key)
     });
     let tls = open_server_config(cert, key).map_err(|error| {
         ServeError::io(cert, io::Error::other(format!("for {setting}: {error}")))
     })?;
-    let own = CertificateDer::from_pem_file(cert).ok();
-    let end = own.and_then(|own| Identity::expiry(&own).ok());
-    if other.is_some() && end < Some(UnixTime::now().as_secs()) {
-        tracing::error!(file = %cert.display(), "the certificate in {setting} has expired");
-    }
-    Ok(Arc::new(tls).into())
+    let der = CertificateDer::from_pem_file(cert)
+        .map_err(|error| ServeError::io(cert, io::Error::other(error)))?;
+    let setting = other.map(|_| setting);
+    Ok((Arc::new(tls).into(), PublicCertificate { der, setting }))
 }
 
 /// The content of `cluster.key` or `token.key`.

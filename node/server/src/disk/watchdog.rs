@@ -6,9 +6,9 @@ use std::{
 };
 
 /// A read or a commit that takes longer than this hangs.
-const HANGS_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const HANGS_AFTER: Duration = Duration::from_secs(10);
 
-/// Knows when each running call of the store has begun. There is at most one for each thread of the store.
+/// Knows when each running call of the store has begun. There is at most one for each thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     begun: Mutex<Vec<Instant>>,

@@ -217,13 +217,6 @@ impl Joiner {
             {
                 continue;
             }
-            if host.is_barred() {
-                let name = &self.me.name;
-                tracing::info!(
-                    "this node will not serve requests until you run: quorate ring \
-                     stage join {name}"
-                );
-            }
             self.ask_again(&host, address, |_| true).await;
         }
     }

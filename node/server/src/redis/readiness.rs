@@ -6,6 +6,7 @@
 //! | is drained or stops, after that | | closed | refused | no |
 //! | reaches too few nodes for one database | fails in that database | stay | accepted | yes |
 //! | reaches too few nodes for every database | fails | closed once | accepted | no |
+//! | has a critical health condition | fails | closed once | accepted | no |
 //!
 //! A node without a quorum accepts new connections, because all other nodes may be down. Then its errors
 //! tell more than a closed port.
@@ -110,7 +111,10 @@ impl Readiness {
             ServiceStage::Draining | ServiceStage::Drained => {
                 format!("LOADING {name} is drained or stopping: use another node")
             }
-            ServiceStage::Ready => return self.check_quorum(buckets),
+            ServiceStage::Ready => match self.host.critical_condition() {
+                Some(condition) => format!("CLUSTERDOWN use another node: {}", condition.message),
+                None => return self.check_quorum(buckets),
+            },
         }))
     }
 
@@ -128,14 +132,9 @@ impl Readiness {
             return Ok(());
         }
         let name = &self.host.name;
-        let remedy = if self.host.is_barred() {
-            format!("admit this one with quorate ring stage join {name}")
-        } else {
-            "start the others".to_owned()
-        };
         Err(Reply::Error(format!(
             "CLUSTERDOWN {name} reaches only {reached} of {members} nodes, and has no quorum: \
-             use another node, or {remedy}"
+             use another node, or start the others"
         )))
     }
 

@@ -7,20 +7,22 @@ use std::{
 
 use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
-    BucketInfo, ClusterStatus, GcBlocker, IndexBuild, NodeJob, NodeState, NodeStatus, PairStatus,
-    RepairReport, SiteLag,
+    BucketInfo, ClusterStatus, GcBlocker, IndexBuild, NodeCondition, NodeJob, NodeState,
+    NodeStatus, PairStatus, RepairReport, SiteLag,
 };
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::text::rfc3339;
+use super::{health::conditions, text::rfc3339};
 
 /// The answer to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
     nodes: Vec<NodeView<'a>>,
+    /// The former members that are still running.
+    departed: Vec<NodeView<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sites: Vec<SiteView<'a>>,
 }
@@ -67,6 +69,7 @@ impl<'a> StatusView<'a> {
                 gc_blockers: gc_blockers(&status.nodes),
             },
             nodes: status.nodes.iter().map(NodeView::new).collect(),
+            departed: status.departed.iter().map(NodeView::new).collect(),
             sites: SiteView::all(&status.nodes),
         }
     }
@@ -135,6 +138,8 @@ struct NodeView<'a> {
     id: &'a str,
     address: &'a str,
     state: NodeState,
+    /// The node's health problems.
+    conditions: Vec<NodeCondition>,
     #[serde(skip_serializing_if = "str::is_empty")]
     site: &'a str,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -188,6 +193,7 @@ impl<'a> NodeView<'a> {
             id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
             state: node.state,
+            conditions: conditions(node),
             site: &node.site,
             site_lags: &node.site_lags,
             zone: &node.zone,

@@ -8,6 +8,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::health::stalls;
+
 /// The answer to `ring show`: the replicas of every partition.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct RingView<'a> {
@@ -262,6 +264,8 @@ pub struct TransfersView<'a> {
     state: Phase,
     note: &'a str,
     transfers: &'a [TransferRow],
+    /// The faults that the change is waiting on, each with its remedy.
+    stalls: Vec<String>,
 }
 
 impl<'a> TransfersView<'a> {
@@ -272,6 +276,7 @@ impl<'a> TransfersView<'a> {
             state: answer.state,
             note: &answer.note,
             transfers: &answer.transfers,
+            stalls: stalls(answer),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `cluster check`: decides whether some nodes may stop now.
 //!
-//! The check considers the ring and its changes, the buckets, hints, and which nodes are up or being
+//! The check considers the ring and its changes, the buckets, hints, and which nodes are up, healthy or being
 //! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
 //! request that demands a higher quorum than its bucket may still fail. With several sites, it judges
 //! each bucket for the clients of each site that is left.
@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, tools};
 use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
-use quorate_server::view::{cluster::SiteView, text::duration};
-use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};
+use quorate_server::view::{cluster::SiteView, health::conditions, text::duration};
+use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeStatus};
 use serde_json::{Value, json};
 
 use super::rotation::lockout;
@@ -36,14 +36,36 @@ pub(crate) struct CheckArgs {
 /// The state that the cluster would be in if the given nodes stopped.
 struct AfterStop<'a> {
     ring: &'a Ring,
-    /// The nodes that are to stop, and those that are down or do not answer.
+    /// The nodes that are to stop, and those that are down, silent or in a critical condition.
     gone: BTreeSet<String>,
     /// The nodes that are being refilled after losing their data. They count for write quorums, but
     /// not for reads.
     rebuilding: BTreeSet<String>,
+    /// The nodes whose disk is nearly full. They count for read quorums, but may reject any write.
+    full: BTreeSet<String>,
 }
 
-impl AfterStop<'_> {
+impl<'a> AfterStop<'a> {
+    fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
+        let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
+            let nodes = status.nodes.iter().filter(|node| matches(node));
+            nodes.map(|node| node.name.clone()).collect()
+        };
+        let mut gone =
+            names(&|node| is_absent(node) || conditions(node).iter().any(|found| found.critical));
+        gone.extend(down.iter().cloned());
+        Self {
+            ring,
+            gone,
+            rebuilding: names(&|node| node.rebuilding),
+            full: names(&|node| {
+                conditions(node)
+                    .iter()
+                    .any(|found| found.kind == ConditionKind::DiskFull)
+            }),
+        }
+    }
+
     fn name(&self, id: NodeId) -> &str {
         self.ring.member(id).map_or("", |member| &member.name)
     }
@@ -54,6 +76,10 @@ impl AfterStop<'_> {
 
     fn reads(&self, id: NodeId) -> bool {
         self.stays(id) && !self.rebuilding.contains(self.name(id))
+    }
+
+    fn writes(&self, id: NodeId) -> bool {
+        self.stays(id) && !self.full.contains(self.name(id))
     }
 
     /// Returns how many members would still be running, and how many there are in total.
@@ -85,6 +111,30 @@ impl AfterStop<'_> {
     }
 }
 
+/// True if a member is down or has not responded. Gossip may still say that it is up: gossip needs seconds
+/// to notice a crash, and the node may return without its data.
+const fn is_absent(node: &NodeStatus) -> bool {
+    !node.applicant && (!node.has_answered() || !node.state.is_alive())
+}
+
+/// Says why nodes that are not to stop cannot be counted on.
+fn impairments(status: &ClusterStatus, down: &[String]) -> Vec<String> {
+    let mut all = Vec::new();
+    for node in status
+        .nodes
+        .iter()
+        .filter(|node| !down.contains(&node.name))
+    {
+        if is_absent(node) {
+            all.push(format!("{} is down or not responding", node.name));
+        }
+        let mut found = conditions(node);
+        found.retain(|found| found.critical || found.kind == ConditionKind::DiskFull);
+        all.extend(found.into_iter().map(|found| found.message));
+    }
+    all
+}
+
 /// Whether a bucket would stay available, judged over all partitions.
 struct BucketOutlook {
     bucket: BucketInfo,
@@ -111,7 +161,7 @@ impl BucketOutlook {
             .flat_map(|owners| after.ring.members_in(owners.site));
         let staying: Vec<NodeId> = near
             .map(|member| member.id)
-            .filter(|id| after.stays(*id))
+            .filter(|id| after.writes(*id))
             .collect();
         let mut least = usize::MAX;
         let mut no_reads = 0;
@@ -124,12 +174,12 @@ impl BucketOutlook {
             let left = writes.primaries(|id| after.stays(id));
             least = least.min(left);
             no_reads += u32::from(!reads.is_met(|id| after.reads(id)));
-            no_writes += u32::from(!writes.is_met(|id| after.stays(id)));
+            no_writes += u32::from(!writes.is_met(|id| after.writes(id)));
             // Any other member of the site can serve as a fallback, but is no primary (`pw`).
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
             let is_met =
-                writes.is_met_with(|id| after.stays(id), SloppyFallbacks::Spare(&fallbacks));
+                writes.is_met_with(|id| after.writes(id), SloppyFallbacks::Spare(&fallbacks));
             lost += u32::from(left == 0 || !is_met);
         }
         if !bucket.sloppy {
@@ -260,9 +310,11 @@ fn remarks(
                 "{name} is being rebuilt and does not count towards read quorums"
             ));
         }
-        if node.disk_low.is_some() {
-            remarks.push(format!("{name} is low on disk space and may reject writes"));
-        }
+        remarks.extend(
+            conditions(node)
+                .into_iter()
+                .map(|condition| condition.message),
+        );
         if node.behind_keys > 0 {
             let keys = node.behind_keys;
             remarks.push(format!("{name} is behind other replicas by {keys} keys"));
@@ -329,6 +381,11 @@ impl CheckArgs {
     /// Returns the names of all nodes that are to stop.
     fn stopping(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
         for name in &self.down {
+            if status.departed.iter().any(|node| node.name == *name) {
+                return Err(Failure::usage(format!(
+                    "{name} is no longer in the ring: it may stop once quorate ring wait has succeeded"
+                )));
+            }
             if status.nodes.iter().all(|node| node.name != *name) {
                 let message = format!("there is no node {name:?}; see quorate cluster status");
                 return Err(Failure::usage(message));
@@ -357,24 +414,7 @@ impl CheckArgs {
         let ring = tools::ring(client).await?.ring;
         let buckets = client.admin().buckets().await?;
         let down = self.stopping(&status, &ring)?;
-        let mut gone: BTreeSet<String> = down.iter().cloned().collect();
-        // A node that has not answered counts as gone, even if gossip says that it is up: gossip
-        // needs seconds to notice a crash, and the node may return without its data.
-        let is_absent = |node: &&NodeStatus| !node.has_answered() || !node.state.is_alive();
-        let absent = status
-            .nodes
-            .iter()
-            .filter(|node| !node.applicant)
-            .filter(is_absent);
-        gone.extend(absent.map(|node| node.name.clone()));
-        let rebuilding = status.nodes.iter().filter(|node| node.rebuilding);
-        let rebuilding = rebuilding.map(|node| node.name.clone()).collect();
-        let ring = &ring;
-        let after = AfterStop {
-            ring,
-            gone,
-            rebuilding,
-        };
+        let after = AfterStop::new(&ring, &status, &down);
         let sites = after.sites();
         let mut left = Vec::new();
         for bucket in &buckets {
@@ -385,7 +425,7 @@ impl CheckArgs {
             );
         }
         let reasons = reasons(&status, &left, &after, &down);
-        let losses = losses(&status, ring, &buckets, &self.down_site);
+        let losses = losses(&status, &ring, &buckets, &self.down_site);
         let remarks = [remarks(&status, &after, &buckets, &down), losses.clone()].concat();
         let json = json!({
             "down": down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
@@ -402,14 +442,18 @@ impl CheckArgs {
                 let mut lines = vec![format!("{names} may stop now")];
                 lines.extend(left.iter().map(BucketOutlook::line));
                 lines.extend(remarks.iter().map(|remark| format!("note   {remark}")));
-                let next = format!("next   quorate drain {}", down.join(" "));
-                lines.extend((down.len() == 1).then_some(next));
+                if let [name] = &down[..] {
+                    let is_drained = |node: &NodeStatus| node.name == *name && node.draining;
+                    lines.push(if status.nodes.iter().any(is_drained) {
+                        format!("next   restart {name}, then quorate cluster wait-converged")
+                    } else {
+                        format!("next   quorate drain {name}")
+                    });
+                }
                 lines
             });
         }
-        let absent = after.gone.iter().filter(|name| !down.contains(name));
-        let absent = absent.map(|name| format!("{name} is down or not responding"));
-        let reasons: Vec<String> = absent.chain(reasons).chain(losses).collect();
+        let reasons = [impairments(&status, &down), reasons, losses].concat();
         let message = format!("{names} should not stop now: {}", reasons.join("; "));
         let mut failure = Failure::new(ErrorCode::Conflict, message);
         failure.details = json;
@@ -420,6 +464,7 @@ impl CheckArgs {
 #[cfg(test)]
 mod tests {
     use quorate_ring::{Member, Partitions};
+    use quorate_wire::NodeCondition;
 
     use super::*;
 
@@ -447,6 +492,7 @@ mod tests {
             ring,
             gone: set(gone),
             rebuilding: set(rebuilding),
+            full: BTreeSet::new(),
         }
     }
 
@@ -485,23 +531,32 @@ mod tests {
     }
 
     #[test]
-    fn a_nearly_full_disk_is_remarked_on_if_its_node_stays() {
+    fn an_unhealthy_node_counts_only_for_what_it_can_serve() {
         let ring = ring(3);
-        let row = |name: &str, disk_low| NodeStatus {
-            name: name.to_owned(),
-            disk_low,
-            ..NodeStatus::default()
-        };
-        let status = ClusterStatus {
-            ring_state: Phase::Stable,
-            nodes: vec![row("n1", Some(9)), row("n2", Some(0)), row("n3", None)],
-            ..ClusterStatus::default()
-        };
-        let after = after(&ring, &["n1"], &[]);
-        let down = ["n1".to_owned()];
-        let remark = "n2 is low on disk space and may reject writes";
-        assert_eq!(remarks(&status, &after, &[], &down), [remark]);
-        assert!(reasons(&status, &[], &after, &down).is_empty());
+        for (kind, critical, stops, failing) in [
+            (ConditionKind::DiskHanging, true, "n1", (16, 16)),
+            (ConditionKind::DiskHanging, true, "n3", (0, 0)),
+            (ConditionKind::DiskFull, false, "n1", (0, 16)),
+            (ConditionKind::CertificateMismatch, false, "n1", (0, 0)),
+        ] {
+            let message = String::new();
+            let status = ClusterStatus {
+                nodes: vec![NodeStatus {
+                    name: "n3".to_owned(),
+                    version: Some(String::new()),
+                    conditions: vec![NodeCondition {
+                        kind,
+                        critical,
+                        message,
+                    }],
+                    ..NodeStatus::default()
+                }],
+                ..ClusterStatus::default()
+            };
+            let after = AfterStop::new(&ring, &status, &[stops.to_owned()]);
+            let left = BucketOutlook::of(bucket(true, 0), "main", &after);
+            assert_eq!((left.no_reads, left.no_writes), failing, "{kind}");
+        }
     }
 
     #[test]

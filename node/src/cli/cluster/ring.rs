@@ -8,12 +8,13 @@ use std::{
 };
 
 use quorate_client::{Client, tools};
-use quorate_ring::{Phase, SiteCounts};
+use quorate_ring::SiteCounts;
 use quorate_server::view::{
+    health::{delay, is_change_over, stalls},
     ring::{PlanView, TransfersView, fraction},
     text::{progress, size},
 };
-use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
+use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -261,12 +262,12 @@ impl CommitArgs {
         };
         out.answer(state_json(&answer), || {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
-            let lines = [
-                Some(state_line(&answer)),
-                blocked(&answer),
-                Some(next.to_owned()),
-            ];
-            lines.into_iter().flatten().collect()
+            [
+                vec![state_line(&answer)],
+                stalls(&answer),
+                vec![next.to_owned()],
+            ]
+            .concat()
         })
     }
 }
@@ -309,7 +310,7 @@ fn transfers_lines(answer: &RingStatus) -> Vec<String> {
     });
     let mut lines = vec![state_line(answer)];
     lines.extend(table(columns, rows));
-    lines.extend(blocked(answer).map(|text| format!("! {text}")));
+    lines.extend(stalls(answer).iter().map(|text| format!("! {text}")));
     lines
 }
 
@@ -330,7 +331,7 @@ impl TransfersArgs {
             let answer = client.admin().transfers().await?;
             let lines = transfers_lines(&answer);
             let view = TransfersView::new(&answer);
-            let over = !self.watch || is_over(&answer);
+            let over = !self.watch || is_change_over(&answer);
             if !over && out.format() == OutputFormat::Json && !out.is_kept() && lines != told {
                 out.answer(&view, Vec::new)?;
             }
@@ -349,47 +350,6 @@ impl TransfersArgs {
     }
 }
 
-fn is_over(answer: &RingStatus) -> bool {
-    let done = answer.transfers.iter().all(|row| row.adopted && row.clean);
-    answer.state == Phase::Stable && done
-}
-
-/// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.
-fn names(answer: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
-    let rows = answer.transfers.iter().filter(|row| matches(row));
-    let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
-    (!names.is_empty()).then(|| names.join(", "))
-}
-
-/// Returns advice if the ring change cannot finish because nodes are down.
-fn blocked(answer: &RingStatus) -> Option<String> {
-    let has_ended = |row: &TransferRow| answer.state == Phase::Stable && row.adopted && row.clean;
-    let down = names(answer, |row| !row.up && !has_ended(row))?;
-    let what = if answer.state == Phase::Stable {
-        "this ring is not confirmed by"
-    } else {
-        "the change waits for"
-    };
-    Some(format!(
-        "{what} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
-         it: quorate ring stage remove NODE --dead, then quorate ring plan"
-    ))
-}
-
-/// Returns why a ring change has not finished. Names only the earliest unfinished step, because it
-/// blocks all later ones.
-fn delay(answer: &RingStatus) -> String {
-    let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
-        names(answer, matches).map(|names| format!("{what} {names}"))
-    };
-    let cleans = || cause("old copies are being removed on", |row| !row.clean);
-    blocked(answer)
-        .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
-        .or_else(|| cause("data is moving to", |row| row.done < row.total))
-        .or_else(|| cleans().filter(|_| answer.state == Phase::Stable))
-        .unwrap_or_else(|| "the members are agreeing on the next step".to_owned())
-}
-
 /// `ring wait`: waits until the ring is stable, every member has adopted it, and every cleanup is
 /// done.
 pub(crate) async fn wait(
@@ -401,7 +361,7 @@ pub(crate) async fn wait(
     let mut told = WaitNotes::default();
     loop {
         let answer = client.admin().transfers().await?;
-        if is_over(&answer) {
+        if is_change_over(&answer) {
             return out.answer(TransfersView::new(&answer), || vec![state_line(&answer)]);
         }
         let delay = delay(&answer);

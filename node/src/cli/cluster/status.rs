@@ -2,12 +2,12 @@
 
 mod summary;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use quorate_client::Client;
+use quorate_ring::Phase;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView, gc_blockers},
+    health::{conditions, delay},
     text::{duration, progress, size},
 };
 use quorate_wire::{ClusterStatus, GcBlocker, NodeState, NodeStatus, SiteLag};
@@ -25,8 +25,6 @@ use crate::cli::{
     },
 };
 
-/// Certificates that expire sooner than this cause a warning.
-const EXPIRES_SOON: Duration = Duration::from_hours(24 * 30);
 /// How many failed connections a summary lists.
 const FAILURES_SHOWN: usize = 3;
 
@@ -45,9 +43,16 @@ impl StatusArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let look = async || {
             let status = client.admin().status().await?;
+            let mut lines = status_lines(&status, self.all);
+            if status.ring_state != Phase::Stable
+                && let Ok(ring) = client.admin().transfers().await
+                && ring.state != Phase::Stable
+            {
+                lines.push(format!("ring change: {}", delay(&ring)));
+            }
             Ok(Rendered {
                 json: view::json(StatusView::new(&status)),
-                lines: status_lines(&status, self.all),
+                lines,
             })
         };
         if self.watch {
@@ -146,7 +151,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     let nodes = &status.nodes;
     let is_summary = !lists_all && nodes.len() > summary::ROWS_MAX;
     let about_each = |describe: &dyn Fn(&NodeStatus) -> Vec<String>| {
-        let lines = nodes.iter().flat_map(|node| {
+        let lines = nodes.iter().chain(&status.departed).flat_map(|node| {
             let lines = describe(node).into_iter();
             lines.map(|line| (node.name.as_str(), line))
         });
@@ -268,20 +273,20 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
             "{name} asks to join. Joining gives it access to all data, so continue only if you \
              recognise the node: quorate ring stage join {name}"
         )),
-        NodeState::Up | NodeState::Joining | NodeState::Leaving if !node.has_answered() => {
+        NodeState::Up | NodeState::Joining | NodeState::Leaving
+            if !node.has_answered() && node.conditions.is_empty() =>
+        {
             remarks.push(format!(
                 "{name} has not responded; it may be starting or stopping"
             ));
         }
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
-    if let Some(free) = node.disk_low {
-        remarks.push(format!(
-            "{name} has only {} of its disk free and rejects new values: delete data, free space, \
-             or add nodes",
-            size(free)
-        ));
-    }
+    remarks.extend(
+        conditions(node)
+            .into_iter()
+            .map(|condition| condition.message),
+    );
     if node.gaps > 0 {
         remarks.push(format!(
             "{name} has lost the records in a corrupt block. It rebuilds them automatically once \
@@ -300,15 +305,6 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
              To review them: quorate salvage {name}"
         ));
     }
-    if let Some(left) = expires_in(node).filter(|left| *left < EXPIRES_SOON) {
-        let when = match left.as_secs() / 86_400 {
-            _ if left.is_zero() => "has expired".to_owned(),
-            days => format!("expires in {days} days"),
-        };
-        remarks.push(format!(
-            "a certificate of {name} {when}: renew it (quorate tls renew), then send the node SIGHUP"
-        ));
-    }
     if node.draining && node.state.is_alive() {
         remarks.push(format!(
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
@@ -323,13 +319,6 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
         ));
     }
     remarks
-}
-
-/// The time until the first certificate of a node expires, if the node has reported it.
-fn expires_in(node: &NodeStatus) -> Option<Duration> {
-    let end = UNIX_EPOCH + Duration::from_secs(node.certificate_expires);
-    let left = end.duration_since(SystemTime::now()).unwrap_or_default();
-    (node.certificate_expires != 0).then_some(left)
 }
 
 #[cfg(test)]

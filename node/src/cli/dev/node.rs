@@ -17,7 +17,7 @@ use nix::{
 };
 use quorate_ring::MAIN_SITE;
 use quorate_server::view::text::parse_duration;
-use quorate_wire::ErrorCode;
+use quorate_wire::{ConditionKind, ErrorCode};
 
 use crate::cli::failure::Failure;
 
@@ -289,9 +289,11 @@ impl DevNode {
                 stream,
                 "GET /health/ready HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
             )?;
-            let mut head = [0; 12];
-            stream.read_exact(&mut head)?;
-            Ok(&head == b"HTTP/1.1 200")
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            // A removed node has started too, although it serves nobody until its join is staged.
+            Ok(response.starts_with("HTTP/1.1 200")
+                || response.contains(ConditionKind::Removed.summary()))
         };
         ask().unwrap_or(false)
     }

@@ -33,8 +33,8 @@ impl DrainArgs {
                      after its grace period"
                 ),
                 format!(
-                    "next   quorate cluster check --down {node}        undo   quorate drain \
-                     {node} --undo"
+                    "next   restart {node}, then quorate cluster wait-converged        undo   quorate \
+                     drain {node} --undo"
                 ),
             ]
         })

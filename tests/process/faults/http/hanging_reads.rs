@@ -60,6 +60,10 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
         });
     }
     assert_eq!(http.get("/health/live", &[]).status, 200);
+    wait_until("no other node may stop", || {
+        let check = dev.through(2, &["cluster", "check", "--down", "n3"]);
+        check.exit == 6 && check.json.to_string().contains("the disk of n1 hangs")
+    });
     for bucket in ["default", "locks"] {
         dev.insist(&["--node", &dev.address(1), "put", bucket, "0", "new"]);
     }

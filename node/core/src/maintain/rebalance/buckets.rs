@@ -1,8 +1,8 @@
 //! Decides when a change of the buckets, or of access, is proposed.
 //!
-//! A node proposes bucket changes one at a time, in a stable ring, on top of the latest agreed cluster
-//! configuration. If Paxos chooses another configuration instead, the node proposes the change again.
-//! A new bucket, a change of access and each step of an open load are also proposed during a ring change.
+//! A node proposes bucket changes one at a time, on top of the latest agreed cluster configuration. If Paxos
+//! chooses another configuration instead, the node proposes the change again. Some changes wait until a
+//! ring change has ended: see `Definition::needs_stable_ring`.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`progress`, like any other configuration).
@@ -19,7 +19,7 @@ use crate::{
         lifecycle::directory::Directory,
         rebalance::{
             change::RingChange,
-            define::{DefineOp, Definition, Outcome},
+            define::{DefineOp, Definition, Outcome, catalogue_to_change, next_epoch},
             floors::catalogue_for_epoch,
             voting::VotersUp,
         },
@@ -30,22 +30,6 @@ use crate::{
         operation::Operations,
     },
 };
-
-fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
-    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
-}
-
-/// Returns the catalogue that a bucket change edits. While placements change, that is the stored one: the one
-/// in force may have the new replica counts, and writes still need the old ones too.
-fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
-    let config = &cx.cluster.config;
-    if config.is_changing_placements()
-        && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
-    {
-        return stored;
-    }
-    catalogue_for_epoch(cx, next_epoch(cx))
-}
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.
 fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {

@@ -17,12 +17,13 @@ use std::{collections::BTreeSet, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::{
-    AccessChange, AccessReply, BucketChange, BucketInfo, ErrorBody, ErrorCode, Response,
-    bulk_load::LoadChange,
+    AccessChange, AccessReply, BucketChange, BucketInfo, BucketOptions, ErrorBody, ErrorCode,
+    Response, bulk_load::LoadChange,
 };
 
+use super::floors::catalogue_for_epoch;
 use crate::{
-    cluster::is_ring_member,
+    cluster::{buckets::Catalogue, is_ring_member},
     message::ring::Confirm,
     replica::OpHandle,
     runtime::{
@@ -53,27 +54,68 @@ pub(crate) enum Definition {
 
 impl Definition {
     /// True if the change waits for the end of a ring change. A revocation cannot wait for hours, nor can the
-    /// writers that an open load keeps out.
+    /// writers that an open load keeps out, nor a change that frees the space which the transfers need.
     pub(super) fn needs_stable_ring(&self, cx: &Cx<'_>) -> bool {
-        let (name, step) = match self {
-            Self::Bucket {
-                name,
-                change: BucketChange::Load(step),
-            } => (name, step),
-            // A new bucket needs no transfer: all its writes go to the owners in both rings.
-            Self::Bucket {
-                change: BucketChange::Create(_),
-                ..
-            } => return cx.cluster.config.is_changing_placements(),
+        let (name, change) = match self {
+            Self::Bucket { name, change } => (name, change),
             Self::Access(_) => return false,
-            Self::Bucket { .. } | Self::Stopped { .. } => return true,
+            Self::Stopped { .. } => return true,
         };
-        match step {
-            LoadChange::Begin { .. } => cx.cluster.catalogue.open_loads().all(|(of, _)| of != name),
-            LoadChange::Renew(_) | LoadChange::Swap(_) | LoadChange::Cancel(_) => false,
-            LoadChange::Rollback(_) | LoadChange::Free(_) => true,
+        let catalogue = &cx.cluster.catalogue;
+        match change {
+            // A new bucket needs no transfer: all its writes go to the owners in both rings.
+            BucketChange::Create(_) => {
+                cx.cluster.config.is_changing_placements() && catalogue.find_served(name).is_err()
+            }
+            BucketChange::Set(options) => affects_replication(cx, name, options),
+            BucketChange::Load(LoadChange::Begin { .. }) => {
+                catalogue.open_loads().all(|(of, _)| of != name)
+            }
+            BucketChange::Drop
+            | BucketChange::Load(
+                LoadChange::Renew(_)
+                | LoadChange::Swap(_)
+                | LoadChange::Cancel(_)
+                | LoadChange::Free(_),
+            ) => false,
+            BucketChange::CreateIndex(_)
+            | BucketChange::DropIndex(_)
+            | BucketChange::Load(LoadChange::Rollback(_)) => true,
         }
     }
+}
+
+/// True if `options` change more than the bucket's TTL and limits, on which no ring change depends.
+fn affects_replication(cx: &Cx<'_>, name: &str, options: &BucketOptions) -> bool {
+    let others = BucketOptions {
+        ttl_ms: None,
+        value_bytes_max: None,
+        siblings_warn: None,
+        siblings_max: None,
+        ..options.clone()
+    };
+    let mut catalogue = catalogue_to_change(cx);
+    let limit = cx.cluster.ring.replicas_limit();
+    let before = catalogue.find_served(name);
+    before.is_ok_and(|before| {
+        catalogue.set(name, &others, limit).ok().as_ref() != Some(&*before.info)
+    })
+}
+
+pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
+}
+
+/// Returns the catalogue that a bucket change edits. While placements change, that is the stored one: the one
+/// in force may have the new replica counts, and writes still need the old ones too.
+pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
+    let config = &cx.cluster.config;
+    if config.is_changing_placements()
+        && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
+    {
+        return stored;
+    }
+    catalogue_for_epoch(cx, next_epoch(cx))
 }
 
 /// What the answer reports if a proposal is chosen.
@@ -281,11 +323,10 @@ impl DefineOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Spreading { .. } => {
-                let silent = cx.cluster.names(self.unconfirmed_nodes(cx));
+                let silent = cx.cluster.names_with_obstacles(self.unconfirmed_nodes(cx));
                 let message = format!(
-                    "the change to {what} is committed, but not confirmed by {}; those nodes \
-                     will apply it when they are reachable again",
-                    silent.join(", "),
+                    "the change to {what} is committed, but not confirmed by {silent}; those nodes \
+                     will apply it when they are reachable again"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }

@@ -25,6 +25,7 @@ use crate::{
         RpcId,
         ring::{Progress, RingMessage},
     },
+    model::gate::STALL_REPORTS,
     replica::Replica,
     runtime::{context::Cx, governor::Governor, operation::Operations},
     serve::admin::maintenance::share,
@@ -103,6 +104,7 @@ impl RingChange {
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
         let pulled = self.transfers.progress(Reason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let reports_stalls = STALL_REPORTS.is_open(cluster.version());
         Progress {
             epoch: cluster.config.epoch.get(),
             uuid: replica.identity().uuid.get(),
@@ -118,6 +120,11 @@ impl RingChange {
                 .transfer_progress(Reason::RingChange, cluster.now.mono)
                 .or_else(|| self.cleanup_progress(cluster.now.mono)),
             share: governor.transfer_share,
+            obstacle: cluster.obstacle(cluster.me).filter(|_| reports_stalls),
+            unreachable_source: self
+                .transfers
+                .unreachable_source(cluster)
+                .filter(|_| reports_stalls),
         }
     }
 

@@ -60,7 +60,7 @@ impl StageOp {
         let message = format!(
             "the staged changes were not confirmed by {}, but may still propagate. Run the same \
              command again",
-            cx.cluster.names(self.stored.pending()).join(", "),
+            cx.cluster.names_with_obstacles(self.stored.pending()),
         );
         cx.fail(
             self.origin,

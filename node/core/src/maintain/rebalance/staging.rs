@@ -467,6 +467,10 @@ impl RingChange {
                 bytes: report.bytes,
                 clean: report.clean,
                 progress: report.job,
+                obstacle: cx.cluster.obstacle(node),
+                unreachable_source: report
+                    .unreachable_source
+                    .map(|source| cx.cluster.name(source)),
             }
         });
         RingStatus {
@@ -479,12 +483,16 @@ impl RingChange {
         }
     }
 
-    /// The warnings of the plan, and those about nodes that are down or short of space.
+    /// The warnings of the plan, and those about nodes that are down, unhealthy or short of space.
     fn plan_warnings(&self, cx: &Cx<'_>, plan: &Plan) -> Vec<String> {
         let reports = self.member_progress(cx);
         let placements = cx.cluster.catalogue.placements();
-        let members = participants(&plan.old, &plan.ring, &placements).into_iter();
-        let down = members.filter(|node| !cx.cluster.is_up(*node) && !plan.dead.contains(node));
+        let mut members = participants(&plan.old, &plan.ring, &placements);
+        members.retain(|node| !plan.dead.contains(node));
+        let down = members
+            .iter()
+            .copied()
+            .filter(|node| !cx.cluster.is_up(*node));
         let plan_warnings = PlanWarnings {
             old: &plan.old,
             plan,
@@ -507,6 +515,11 @@ impl RingChange {
                  waiting for the rebuild to finish"
             )
         }));
+        warnings.extend(
+            members.iter().filter_map(|&node| {
+                plan_warnings.obstacle_warning(node, cx.cluster.obstacle(node)?)
+            }),
+        );
         warnings.extend(plan_warnings.warnings());
         warnings
     }

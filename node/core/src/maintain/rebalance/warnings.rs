@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
-use quorate_wire::BucketInfo;
+use quorate_wire::{BucketInfo, ConditionKind};
 
 use crate::{
     cluster::buckets::REPLICAS,
@@ -197,6 +197,24 @@ impl PlanWarnings<'_> {
                 )
             })
             .collect()
+    }
+
+    /// Warns about a participant with this health condition, unless the change does not suffer from it.
+    pub(super) fn obstacle_warning(&self, node: NodeId, obstacle: ConditionKind) -> Option<String> {
+        let name = (self.name)(node);
+        if obstacle != ConditionKind::DiskFull {
+            return Some(format!(
+                "{name} is unhealthy ({}): the change waits until it recovers, unless it is removed \
+                 with --dead",
+                obstacle.summary()
+            ));
+        }
+        self.plan.moves.iter().any(|step| step.to == node).then(|| {
+            format!(
+                "{name} will receive data, but its disk is nearly full: free space first, or the \
+                 change may stall"
+            )
+        })
     }
 
     fn down_nodes_warning(&self) -> Option<String> {

@@ -2,7 +2,8 @@
 //!
 //! A cursor says that this directory has all that the source's directory had before it, at some time after
 //! the ring change or the suspension began. Later writes do not rely on the transfer. So a cursor holds as
-//! long as both directories, that first epoch, and the plan are the same.
+//! long as both directories, that first epoch, and the plan are the same. It also holds for a plan that
+//! only lacks some placements, because their last buckets were dropped.
 //!
 //! A ring change also begins again if any other member gets a new directory, or is declared dead: writes and
 //! votes have counted on that member.
@@ -10,23 +11,29 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{NodeId, NodeUuid, Placement};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::plan::{Reason, Transfer};
 use crate::{
     cluster::Cluster,
     runtime::meter::Meter,
-    storage::{checkpoint::Checkpoint, scan::token_of},
+    storage::{RecordKey, checkpoint::Checkpoint, scan::token_of},
 };
 
 /// The transfers for one reason.
 #[derive(Debug)]
 pub(super) struct Plan {
     hash: u64,
+    /// The hash without the placements and the transfers.
+    basis: u64,
+    placements: Vec<Placement>,
+    /// All transfers. The index of each is its number.
+    pub(super) transfers: Vec<Transfer>,
+    /// True if the plan has inherited cursors for which no checkpoint is stored yet.
+    pub(super) lacks_checkpoint: bool,
     /// The directories that the configuration names for the sources.
     sources: BTreeMap<NodeId, NodeUuid>,
-    pub(super) total: usize,
     /// The transfers that wait or run, by their number in the plan.
     pub(super) unfinished: BTreeMap<u32, Transfer>,
     /// For those that have stored a page: the store key at which they go on.
@@ -45,19 +52,23 @@ impl Plan {
                 .strong_directory(node)
                 .unwrap_or(NodeUuid::NONE)
         };
+        let placements = cluster.catalogue.placements();
         Self {
-            hash: hash_plan(cluster, reason, &transfers),
+            hash: hash_plan(cluster, reason, &placements, &transfers),
+            basis: hash_plan(cluster, reason, &[], &[]),
+            placements,
+            lacks_checkpoint: false,
             sources: transfers
                 .iter()
                 .map(|transfer| (transfer.source, directory(transfer.source)))
                 .collect(),
-            total: transfers.len(),
             tokens: transfers
                 .iter()
                 .map(|transfer| u128::from(transfer.last - transfer.first) + 1)
                 .sum(),
             tokens_done: 0,
-            unfinished: (0..).zip(transfers).collect(),
+            unfinished: (0..).zip(transfers.iter().copied()).collect(),
+            transfers,
             cursors: BTreeMap::new(),
             meter: Meter::new(cluster.now.mono, 0, 0),
         }
@@ -96,7 +107,7 @@ impl Plan {
     pub(super) fn checkpoint(&self, me: NodeId, directory: NodeUuid) -> Checkpoint {
         let mut directories = self.sources.clone();
         directories.insert(me, directory);
-        let numbers = (0..).take(self.total);
+        let numbers = (0..).take(self.transfers.len());
         let complete = numbers.filter(|number| !self.unfinished.contains_key(number));
         Checkpoint {
             plan: self.hash,
@@ -107,6 +118,61 @@ impl Plan {
                 .chain(self.cursors.clone())
                 .collect(),
         }
+    }
+
+    /// Takes over the progress of `old`, if this plan differs from it only by dropped placements. Transfers
+    /// are matched by source and token, because their numbers and ranges may differ.
+    pub(super) fn inherit(&mut self, cluster: &Cluster, old: &Self) {
+        let is_narrower = self.placements.len() < old.placements.len()
+            && self
+                .placements
+                .iter()
+                .all(|kept| old.placements.contains(kept));
+        if self.basis != old.basis || !is_narrower {
+            return;
+        }
+        let by_end: BTreeMap<_, (u32, u64)> = (0..)
+            .zip(&old.transfers)
+            .map(|(number, transfer)| ((transfer.source, transfer.last), (number, transfer.first)))
+            .collect();
+        for (
+            number,
+            Transfer {
+                first,
+                last,
+                source,
+                ..
+            },
+        ) in self.unfinished.clone()
+        {
+            if old.sources.get(&source) != self.sources.get(&source) {
+                continue;
+            }
+            // Follow the old transfers for as long as they have covered this range without a gap.
+            let mut reached = first;
+            for (&(_, end), &(earlier, start)) in by_end.range((source, first)..=(source, u64::MAX))
+            {
+                if reached < start {
+                    break;
+                }
+                if old.unfinished.contains_key(&earlier) {
+                    if let Some(cursor) =
+                        old.cursors.get(&earlier).filter(|at| first <= token_of(at))
+                    {
+                        self.advance(number, (token_of(cursor) <= last).then(|| cursor.clone()));
+                    }
+                    break;
+                }
+                if last <= end {
+                    self.advance(number, None);
+                    break;
+                }
+                reached = end + 1;
+                self.advance(number, Some(RecordKey::first(reached).store_key()));
+            }
+        }
+        self.lacks_checkpoint = self.tokens_done > 0;
+        self.meter = Meter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
     }
 
     /// Takes over those cursors of a checkpoint that still hold.
@@ -132,14 +198,19 @@ impl Plan {
 }
 
 /// Hashes everything whose change voids all cursors of a plan.
-fn hash_plan(cluster: &Cluster, reason: Reason, transfers: &[Transfer]) -> u64 {
+fn hash_plan(
+    cluster: &Cluster,
+    reason: Reason,
+    placements: &[Placement],
+    transfers: &[Transfer],
+) -> u64 {
     let config = &cluster.config;
     let mut hasher = Xxh3::new();
     let mut add = |number: u128| hasher.update(&number.to_le_bytes());
     add(reason as u128);
     add(config.base.get().into());
     add(config.ring.hash());
-    for placement in cluster.catalogue.placements() {
+    for placement in placements {
         add(placement.id().into());
     }
     for transfer in transfers {

@@ -119,6 +119,9 @@ impl TransferQueue {
             && reason != Reason::Refill
         {
             plan.restore(cx.cluster, directory, checkpoint);
+            if let Some(old) = self.plans.get(&reason) {
+                plan.inherit(cx.cluster, old);
+            }
         }
         self.cancel_plan(operations, reason);
         self.plans.insert(reason, plan);
@@ -158,6 +161,11 @@ impl TransferQueue {
         operations: &mut Operations,
         reason: Reason,
     ) {
+        if let Some(plan) = self.plans.get_mut(&reason)
+            && plan.lacks_checkpoint
+        {
+            store_checkpoint(cx, plan);
+        }
         let Some(plan) = self
             .plans
             .get(&reason)
@@ -220,10 +228,7 @@ impl TransferQueue {
         if is_due && reason != Reason::Refill {
             self.pages_since_checkpoint = 0;
             self.checkpoint_at = now;
-            // This write is synced, and with it the pages before it, whatever the node's durability.
-            let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
-            cx.out
-                .persist(vec![checkpoint.to_write()], Continuation::Nothing);
+            store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
                 cx.out.event(Event::Reached(Mark::TransferCursorStored));
             }
@@ -248,16 +253,30 @@ impl TransferQueue {
         self.plans
             .get(&reason)
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
-                done: plan.total - plan.unfinished.len(),
-                total: plan.total,
+                done: plan.transfers.len() - plan.unfinished.len(),
+                total: plan.transfers.len(),
                 bytes: plan.meter.bytes(),
             })
     }
 
     /// Returns bytes done, rate and time left of the plan for `reason`; `None` if it has no transfers.
     pub(crate) fn job_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
-        let plan = self.plans.get(&reason).filter(|plan| plan.total > 0)?;
+        let plan = self
+            .plans
+            .get(&reason)
+            .filter(|plan| !plan.transfers.is_empty())?;
         Some(plan.meter.progress(now))
+    }
+
+    /// Returns a node from which the ring change still has to pull, and which this node cannot reach.
+    pub(crate) fn unreachable_source(&self, cluster: &Cluster) -> Option<NodeId> {
+        if self.is_complete(Reason::RingChange) {
+            return None;
+        }
+        let unfinished = &self.plans.get(&Reason::RingChange)?.unfinished;
+        cluster
+            .unreachable_members()
+            .find(|node| unfinished.values().any(|transfer| transfer.source == *node))
     }
 
     /// Returns the sources from which the plan for `reason` still has to pull.
@@ -267,4 +286,13 @@ impl TransferQueue {
             .map(|transfer| transfer.source)
             .collect()
     }
+}
+
+/// Stores the progress of a plan. The write is synced, and with it the pages before it, whatever the node's
+/// durability.
+fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut Plan) {
+    plan.lacks_checkpoint = false;
+    let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
+    cx.out
+        .persist(vec![checkpoint.to_write()], Continuation::Nothing);
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement, Voter};
-use quorate_wire::JobProgress;
+use quorate_wire::{BucketOptions, JobProgress};
 
 use super::plan::{self, Reason};
 use crate::{
@@ -415,4 +415,60 @@ fn a_cursor_does_not_hold_for_a_later_rebuild() {
     assert_eq!(checkpoint(&fixture), None, "the quarantine deletes it");
     fixture.write(vec![Write::meta(META_PULLED_KEY, earlier)]);
     assert_eq!(restart(&mut fixture), 0);
+}
+
+/// Creates a bucket that has a placement of its own, or drops it again.
+fn toggle_bucket(fixture: &mut Fixture) {
+    let config = fixture.config();
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    if catalogue.drop_bucket("junk").is_err() {
+        let options = BucketOptions {
+            n: Some(1),
+            ..BucketOptions::default()
+        };
+        catalogue
+            .create(node(2), "junk", &options, &config.ring)
+            .unwrap();
+    }
+    fixture.adopt(&config.defining(catalogue.to_bytes().into(), config.note.clone()));
+}
+
+#[test]
+fn a_rebuild_resumes_after_the_last_bucket_of_a_placement_is_dropped() {
+    let mut fixture = Fixture::new(3);
+    toggle_bucket(&mut fixture);
+    suspend(&mut fixture);
+    let pull = next_pull(&mut fixture);
+    answer(&mut fixture, &pull, HALFWAY..HALFWAY + 1);
+    toggle_bucket(&mut fixture);
+    fixture.pass(1_000);
+    assert_eq!(restart(&mut fixture), HALFWAY);
+}
+
+#[test]
+fn after_a_drop_and_a_restart_a_ring_change_pulls_exactly_what_is_missing() {
+    let mut fixture = Fixture::new(5);
+    toggle_bucket(&mut fixture);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2]));
+    let planned = plan::ring_change(&fixture.config(), node(1), &[Placement::new(3)]);
+    let mut missing: Vec<_> = planned
+        .iter()
+        .map(|one| (one.source, one.first..=one.last))
+        .collect();
+    for _ in 0..3 {
+        for pull in fixture.range_reads() {
+            missing.retain(|range| *range != (pull.to, pull.request.keys.tokens()));
+            let page = fixture.current_transfer_page(Vec::new());
+            fixture.send_page(&pull, Ok(page));
+        }
+        fixture.pass(100);
+    }
+    assert!((1..planned.len()).contains(&missing.len()));
+    toggle_bucket(&mut fixture);
+    fixture.sent.clear();
+    fixture.restart();
+    fixture.pass(300);
+    let pulled = fixture.transfer(&[]);
+    assert!(pulled.iter().all(|range| missing.contains(range)));
+    assert!(missing.iter().all(|range| pulled.contains(range)));
 }

@@ -688,6 +688,8 @@ fn ring() -> Vec<Message> {
         draining: false,
         job: Some(<_>::default()),
         share: <_>::default(),
+        obstacle: None,
+        unreachable_source: None,
     };
     let messages = [
         RingMessage::Prepare {

@@ -6,7 +6,7 @@ use quorate_ring::{Member, NodeId, Ring};
 use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, is_ring_member},
     message::call::AskStatus,
     runtime::{
         context::{Cx, Origin},
@@ -17,7 +17,9 @@ use crate::{
 
 /// Starts the survey.
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
-    let members = admitted_members(cx.cluster);
+    let mut members = admitted_members(cx.cluster);
+    let former = last_to_leave(cx.cluster).map(|member| member.id);
+    members.extend(former.filter(|node| !cx.cluster.is_barred(*node) && cx.cluster.reaches(*node)));
     let deadline = cx.now.mono + cx.limits.status_wait;
     survey(cx, origin, members, &AskStatus, deadline, report);
 }
@@ -48,7 +50,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         row.weight = member.weight;
         row.owned_millionths = ownership_ppm(cx, member.id);
         if has_left(cx.cluster, member.id) && row.hints_held == 0 {
-            // Omit a node that has left the ring and holds no hints.
+            // Nothing depends on this node any more. It is listed as departed while it runs.
             continue;
         }
         row.state = match state {
@@ -78,10 +80,47 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
         cluster_id: format!("{:032x}", cx.cluster.id),
         epoch: cx.cluster.ring.epoch().get(),
         ring_state: cx.cluster.config.phase,
+        departed: departed(cx.cluster, answers, &nodes),
         nodes,
         under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
     };
     Response::Status(reply)
+}
+
+/// Returns the nodes that the last ring change took out of the ring. Earlier ones are pending members.
+fn last_to_leave(cluster: &Cluster) -> impl Iterator<Item = &Member> {
+    let old = cluster.config.old.iter().flat_map(Ring::members);
+    old.filter(|member| !is_ring_member(&cluster.config, member.id))
+}
+
+/// Returns the former members that are known to be running, except those in `listed`.
+fn departed(
+    cluster: &Cluster,
+    answers: &Gather<AskStatus>,
+    listed: &[NodeStatus],
+) -> Vec<NodeStatus> {
+    let pending = cluster
+        .pending_members
+        .values()
+        .map(|pending| &pending.member);
+    let mut rows = Vec::new();
+    for member in last_to_leave(cluster).chain(pending) {
+        let answer = answers.answer(member.id);
+        let was_heard = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
+        let is_running = answer.is_some() || listed.iter().any(was_heard);
+        if is_running && listed.iter().all(|row| row.name != member.name) {
+            rows.push(NodeStatus {
+                name: member.name.clone(),
+                address: cluster.with_current_address(member).address,
+                zone: member.zone.clone(),
+                state: NodeState::Leaving,
+                conditions: Vec::from_iter(cluster.membership_condition(member.id)),
+                ..answer.cloned().unwrap_or_default()
+            });
+        }
+    }
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    rows
 }
 
 /// All members: in the ring, joining or leaving it, and pending.

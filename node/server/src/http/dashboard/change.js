@@ -26,7 +26,7 @@ function atRest({ note }) {
   return note ? `Nothing is staged. The last change: ${note}.` : "No ring change is in progress.";
 }
 
-function underWay(view, { note, state, epoch, transfers }) {
+function underWay(view, { note, state, epoch, transfers, stalls }) {
   const place = ({ node }) => view.order.indexOf(node);
   const sorted = [...transfers].sort((a, b) => place(a) - place(b));
   const idle = sorted.filter((row) => row.adopted && !row.total);
@@ -41,6 +41,7 @@ function underWay(view, { note, state, epoch, transfers }) {
   const heads = ["node", "state", "", "received", "progress"];
   return [
     el("p", {}, el("b", {}, note), ` · ring ${epoch}, ${state}: ${step}.`),
+    ...stalls.map((text) => el("p", { class: "warn" }, `! ${text}`)),
     all && !unknown
       ? el("div", { class: "whole" }, bar(done / all, `${done} of ${all} transfers`))
       : null,

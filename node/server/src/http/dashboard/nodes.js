@@ -9,6 +9,7 @@ const NOTICES_MAX = 3;
 const NAMES_MAX = 12;
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
+const spaced = (kind) => kind.replaceAll("_", " ");
 
 /** A card for each node. Pointing at it, or pressing its name, highlights its share on the ring. */
 export function nodes(view, ring) {
@@ -111,6 +112,7 @@ function update(item, node) {
     silent ? "–" : age(node.uptime_seconds).split(" ").slice(0, 2).join(" "),
   );
   const tags = [
+    ...node.conditions.map(({ kind, critical }) => [true, spaced(kind), critical ? "bad" : "warn"]),
     [node.hints_held, `holds ${plural(node.hints_held, "hint")}`, "warn"],
     [node.hints_owed, `${plural(node.hints_owed, "hint")} pending`, "warn"],
     [node.behind_keys, `${plural(node.behind_keys, "key")} behind`, "warn"],
@@ -122,7 +124,7 @@ function update(item, node) {
   ].filter(([is]) => is);
   // Hints and differing keys are on most nodes while one is down, so they do not mark a node.
   const isUnusual = node.state !== "up" || silent || node.rebuilding || node.corrupt || node.quarantined;
-  item.classList.toggle("unusual", Boolean(isUnusual));
+  item.classList.toggle("unusual", Boolean(isUnusual || node.conditions.length));
   show(item.querySelector(".tags"), tags, () =>
     tags.map(([, text, how]) => el("li", { class: how }, text)),
   );
@@ -145,6 +147,13 @@ export function notices(view) {
   };
   for (const gone of ["down", "suspect"]) {
     tell(({ state }) => state === gone, `are ${gone}`, (node) => away(view, node));
+  }
+  for (const kind of new Set(nodes.flatMap(({ conditions }) => conditions.map(({ kind }) => kind)))) {
+    const of = ({ conditions }) => conditions.find((condition) => condition.kind === kind);
+    tell(of, `report "${spaced(kind)}"`, (node) => [of(node).critical ? "bad" : "warn", of(node).message]);
+  }
+  for (const { message } of view.status.departed.flatMap(({ conditions }) => conditions)) {
+    found.push(["info", message]);
   }
   tell(({ rebuilding }) => rebuilding, "are being rebuilt", ({ name }) => {
     const until = "until that finishes, it is excluded from read quorums";

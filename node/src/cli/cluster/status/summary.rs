@@ -76,6 +76,7 @@ pub(super) fn unusual(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
             || node.rebuilding
             || node.draining
             || node.disk_low.is_some()
+            || node.conditions.iter().any(|condition| condition.critical)
             || node.corrupt > 0
     };
     let mut found: Vec<_> = nodes.iter().filter(is_unusual).cloned().collect();

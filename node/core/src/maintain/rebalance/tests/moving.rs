@@ -1,7 +1,7 @@
 //! Tests of how data moves to its new owners, and of requests during the move.
 
 use quorate_ring::{Placement, Token};
-use quorate_wire::{Limit, RingRequest};
+use quorate_wire::{ConditionKind, Limit, RingRequest};
 
 use super::*;
 use crate::{
@@ -345,4 +345,39 @@ fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
     fixture.transfer(&[]);
     fixture.pass(1_000);
     assert_eq!(fixture.node.shared.replica.gc_epoch(first), gc_epoch);
+}
+
+#[test]
+fn a_member_that_cannot_adopt_a_change_is_reported_with_its_obstacle() {
+    let mut fixture = Fixture::new(3);
+    let hanging = Some(ConditionKind::DiskHanging);
+    report(&mut fixture, 3, |progress| progress.obstacle = hanging);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    let obstacle = |fixture: &mut Fixture| {
+        let asked = fixture.ring(RingRequest::Transfers);
+        fixture
+            .changed(asked)
+            .transfers
+            .iter()
+            .find_map(|row| row.obstacle)
+    };
+    assert_eq!(obstacle(&mut fixture), hanging);
+    report(&mut fixture, 3, |_| {});
+    assert_eq!(obstacle(&mut fixture), None);
+}
+
+#[test]
+fn a_condition_of_a_later_release_does_not_make_a_report_unreadable() {
+    let kind = quorate_wire::decode_body(b"\xa7on_fire");
+    assert_eq!(kind.ok(), Some(ConditionKind::Other));
+}
+
+#[test]
+fn a_failed_connection_is_reported_only_while_the_peer_is_unreachable() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.host_status.unreachable =
+        vec![("n2".to_owned(), "refused".to_owned())];
+    assert_eq!(fixture.node.view().status().unreachable, []);
+    fixture.stop(node(2));
+    assert_eq!(fixture.node.view().status().unreachable.len(), 1);
 }

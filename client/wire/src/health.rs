@@ -1,0 +1,82 @@
+//! The health of a node, as a set of conditions. A healthy node has none.
+
+use serde::{Deserialize, Serialize};
+
+use super::words::words;
+
+words! {
+    /// The kind of a [`NodeCondition`].
+    pub enum ConditionKind {
+        /// A read or a sync of the node's disk does not complete.
+        DiskHanging = "disk_hanging",
+        /// Less space is free than `disk_free_min`.
+        DiskFull = "disk_full",
+        /// The node has asked to join, and no operator has staged its join.
+        NotAdmitted = "not_admitted",
+        /// The node was removed as dead, and the members reject it.
+        Removed = "removed",
+        /// The node has left the ring. It still forwards requests to the members.
+        LeftRing = "left_ring",
+        /// A certificate has expired.
+        CertificateExpired = "certificate_expired",
+        /// A certificate expires within 30 days.
+        CertificateExpiring = "certificate_expiring",
+        /// The node's certificate does not match its address or its CA.
+        CertificateMismatch = "certificate_mismatch",
+        /// A condition that only a later release knows.
+        #[serde(other)]
+        Other = "other",
+    }
+}
+
+impl ConditionKind {
+    /// Describes the condition in a few words, which unauthenticated clients may see.
+    #[must_use]
+    pub const fn summary(self) -> &'static str {
+        match self {
+            Self::DiskHanging => "the disk hangs",
+            Self::DiskFull => "the disk is nearly full",
+            Self::NotAdmitted => "waits to be staged",
+            Self::Removed => "removed from the ring",
+            Self::LeftRing => "no longer in the ring",
+            Self::CertificateExpired => "a certificate has expired",
+            Self::CertificateExpiring => "a certificate expires soon",
+            Self::CertificateMismatch => "a certificate does not match",
+            Self::Other => "unhealthy",
+        }
+    }
+}
+
+/// A problem of one node that needs an operator's attention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeCondition {
+    /// What is wrong.
+    pub kind: ConditionKind,
+    /// True if the node cannot even serve reads and deletes, so that clients should use another node.
+    pub critical: bool,
+    /// A sentence that names the node, the problem and the remedy.
+    pub message: String,
+}
+
+impl NodeCondition {
+    /// Returns a condition under which the node cannot serve clients.
+    #[must_use]
+    pub const fn critical(kind: ConditionKind, message: String) -> Self {
+        Self {
+            kind,
+            critical: true,
+            message,
+        }
+    }
+
+    /// Returns a condition under which the node still serves reads and deletes.
+    #[must_use]
+    pub const fn warning(kind: ConditionKind, message: String) -> Self {
+        Self {
+            kind,
+            critical: false,
+            message,
+        }
+    }
+}

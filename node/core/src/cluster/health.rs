@@ -1,0 +1,120 @@
+//! The health conditions of this node, and what it knows about those of its peers.
+//!
+//! The server observes the disk and the certificates, and this module adds the node's membership. Health
+//! checks, the status and the log all use the resulting set. No protocol depends on it.
+
+use std::collections::BTreeMap;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ConditionKind, NodeCondition};
+
+use super::{Cluster, admission::APPLICANT_SILENCE_MAX, is_ring_member};
+
+/// The observations from which conditions are derived.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// The conditions of this node that the server has observed.
+    pub(crate) of_host: Vec<NodeCondition>,
+    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
+    /// report, because a node whose disk hangs cannot adopt the next one.
+    obstacles: BTreeMap<NodeId, ConditionKind>,
+    /// When each dead member last asked to join, which is its only sign of life.
+    removed_heard: BTreeMap<NodeId, Instant>,
+}
+
+impl Cluster {
+    /// Returns all conditions of this node.
+    pub(crate) fn conditions(&self) -> Vec<NodeCondition> {
+        let mut all = self.health.of_host.clone();
+        all.extend(self.membership_condition(self.me));
+        all
+    }
+
+    /// Returns the condition that a running node has because it is outside the ring.
+    pub(crate) fn membership_condition(&self, node: NodeId) -> Option<NodeCondition> {
+        let is_barred = self.is_barred(node);
+        if !is_barred && !self.has_departed(node) {
+            return None;
+        }
+        let own = self.addresses.own_member().filter(|own| own.id == node);
+        let name = own.map_or_else(|| self.name(node), |own| own.name.clone());
+        Some(if !is_barred {
+            let message = format!(
+                "{name} is running, but no longer in the ring: stop it once quorate ring wait has \
+                 succeeded"
+            );
+            NodeCondition::warning(ConditionKind::LeftRing, message)
+        } else if self.config.removed.contains(&node) {
+            let message = format!(
+                "{name} was removed from the ring as dead, but is running: stop it, or readmit it \
+                 with quorate ring stage join {name}"
+            );
+            NodeCondition::critical(ConditionKind::Removed, message)
+        } else {
+            let message = format!(
+                "{name} will not serve requests until you run: quorate ring stage join {name}"
+            );
+            NodeCondition::critical(ConditionKind::NotAdmitted, message)
+        })
+    }
+
+    /// True if `node` is a former member, and its return is neither requested nor staged.
+    fn has_departed(&self, node: NodeId) -> bool {
+        let was_member = || self.config.member(node).is_some();
+        let pending = self.pending_members.get(&node);
+        !is_ring_member(&self.config, node)
+            && !self.staged_joins.contains(&node)
+            && pending.map_or_else(was_member, |pending| pending.left)
+    }
+
+    /// Returns a node's *obstacle*: its worst condition among those that can stall a ring change.
+    pub(crate) fn obstacle(&self, node: NodeId) -> Option<ConditionKind> {
+        if node != self.me {
+            return self
+                .health
+                .obstacles
+                .get(&node)
+                .copied()
+                .filter(|_| self.is_up(node));
+        }
+        let own = self.health.of_host.iter();
+        own.filter(|condition| condition.critical || condition.kind == ConditionKind::DiskFull)
+            .max_by_key(|condition| condition.critical)
+            .map(|condition| condition.kind)
+    }
+
+    /// Records the obstacle in a peer's progress report.
+    pub(crate) fn set_obstacle(&mut self, node: NodeId, obstacle: Option<ConditionKind>) {
+        match obstacle.filter(|_| self.is_known_node(node)) {
+            Some(kind) => self.health.obstacles.insert(node, kind),
+            None => self.health.obstacles.remove(&node),
+        };
+    }
+
+    /// Lists nodes for an error message, as in "n2, n3 (the disk hangs)".
+    pub(crate) fn names_with_obstacles(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+        let describe = |node| match self.obstacle(node) {
+            Some(kind) => format!("{} ({})", self.name(node), kind.summary()),
+            None => self.name(node),
+        };
+        let mut names: Vec<_> = nodes.into_iter().map(describe).collect();
+        names.sort_unstable();
+        names.join(", ")
+    }
+
+    /// Records that `node` has asked to join, if the last ring change removed it as dead. After another
+    /// change, such a node becomes an applicant instead.
+    pub(super) fn record_sign_of_life(&mut self, node: NodeId) {
+        let heard = &mut self.health.removed_heard;
+        heard.insert(node, self.now.mono);
+        heard.retain(|node, _| self.config.dead.contains(node));
+    }
+
+    /// Returns the names of the dead members that have asked this node to join within the last minute.
+    pub(crate) fn removed_but_running(&self) -> Vec<String> {
+        let heard = self.health.removed_heard.iter();
+        let recent = heard.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_SILENCE_MAX);
+        self.names(recent.map(|(node, _)| *node))
+    }
+}

@@ -1,0 +1,166 @@
+//! Describes the health conditions of disks and certificates, and what delays a ring change.
+
+use std::time::UNIX_EPOCH;
+
+use quorate_ring::Phase;
+use quorate_wire::{ConditionKind, NodeCondition, NodeStatus, RingStatus, TransferRow};
+
+use super::text::size;
+
+/// How many days before its expiry a certificate causes a condition.
+const EXPIRY_WARNING_DAYS: u64 = 30;
+/// The remedy for an expiring certificate of the cluster's own CA.
+pub(crate) const RENEW: &str = "renew it (quorate tls renew)";
+
+/// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
+pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
+    if !node.conditions.is_empty() {
+        return node.conditions.clone();
+    }
+    let name = &node.name;
+    let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full(name, free)));
+    if node.certificate_expires != 0 {
+        let subject = format!("a certificate of {name}");
+        all.extend(expiry(&subject, node.certificate_expires, RENEW));
+    }
+    all
+}
+
+/// Returns the condition of a node whose `free` bytes are fewer than `disk_free_min`.
+pub(crate) fn disk_full(name: &str, free: u64) -> NodeCondition {
+    let message = format!(
+        "{name} has only {} of its disk free and rejects new values: delete data, free space, or \
+         add nodes",
+        size(free)
+    );
+    NodeCondition::warning(ConditionKind::DiskFull, message)
+}
+
+/// Returns a warning if a certificate that is valid until `end`, in Unix seconds, expires soon or has
+/// expired.
+pub(crate) fn expiry(subject: &str, end: u64, remedy: &str) -> Option<NodeCondition> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let (kind, when) = match end.checked_sub(now + 1).map(|left| left / 86_400) {
+        None => (ConditionKind::CertificateExpired, "has expired".to_owned()),
+        Some(EXPIRY_WARNING_DAYS..) => return None,
+        Some(days) => (
+            ConditionKind::CertificateExpiring,
+            format!("expires in {days} days"),
+        ),
+    };
+    let message = format!("{subject} {when}: {remedy}, then send the node SIGHUP");
+    Some(NodeCondition::warning(kind, message))
+}
+
+/// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.
+fn names(ring: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+    let rows = ring.transfers.iter().filter(|row| matches(row));
+    let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+fn has_finished(ring: &RingStatus, row: &TransferRow) -> bool {
+    ring.state == Phase::Stable && row.adopted && row.clean
+}
+
+/// True if the ring is stable, and all members have adopted it and removed their old copies.
+pub fn is_change_over(ring: &RingStatus) -> bool {
+    ring.state == Phase::Stable && ring.transfers.iter().all(|row| has_finished(ring, row))
+}
+
+/// Describes each fault that stalls a ring change or its cleanup, with its remedy.
+pub fn stalls(ring: &RingStatus) -> Vec<String> {
+    let mut stalls = Vec::new();
+    if let Some(down) = names(ring, |row| !row.up && !has_finished(ring, row)) {
+        let what = if ring.state == Phase::Stable {
+            "this ring is not confirmed by"
+        } else {
+            "the change waits for"
+        };
+        stalls.push(format!(
+            "{what} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
+             it: quorate ring stage remove NODE --dead, then quorate ring plan"
+        ));
+    }
+    if is_change_over(ring) {
+        return stalls;
+    }
+    // During the cleanup, any node may have to store a record that a former owner hands off.
+    let must_store =
+        |row: &TransferRow| !row.adopted || row.done < row.total || ring.state == Phase::Stable;
+    let is_full = |row: &TransferRow| row.obstacle == Some(ConditionKind::DiskFull);
+    if let Some(full) = names(ring, |row| is_full(row) && must_store(row)) {
+        stalls.push(format!(
+            "the disk is nearly full on {full}, so the change may be waiting for space. Free some, \
+             for example with quorate bucket drop"
+        ));
+    }
+    let is_up = |name: &&String| {
+        ring.transfers
+            .iter()
+            .any(|row| row.up && row.node == **name)
+    };
+    for row in ring.transfers.iter().filter(|row| row.up) {
+        let node = &row.node;
+        if let Some(obstacle) = row.obstacle.filter(|_| !is_full(row)) {
+            stalls.push(format!(
+                "the change waits for {node}: {}. Repair the node, or stop it and run quorate ring \
+                 stage remove {node} --dead",
+                obstacle.summary()
+            ));
+        }
+        if let Some(source) = row.unreachable_source.as_ref().filter(is_up) {
+            stalls.push(format!(
+                "{node} waits for data from {source}, which it cannot reach. Check the network \
+                 between them"
+            ));
+        }
+    }
+    stalls
+}
+
+/// Returns why a ring change has not finished: its stalls, or else the earliest unfinished step.
+pub fn delay(ring: &RingStatus) -> String {
+    let cause = |what: &str, matches: fn(&TransferRow) -> bool| {
+        names(ring, matches).map(|names| format!("{what} {names}"))
+    };
+    let cleans = || cause("old copies are being removed on", |row| !row.clean);
+    Some(stalls(ring).join("; "))
+        .filter(|stalls| !stalls.is_empty())
+        .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
+        .or_else(|| cause("data is moving to", |row| row.done < row.total))
+        .or_else(|| cleans().filter(|_| ring.state == Phase::Stable))
+        .unwrap_or_else(|| "a majority of the members must agree on the next step".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ring_change_names_only_the_faults_that_delay_it() {
+        let delay_with = |change: fn(&mut [TransferRow; 2])| {
+            let mut rows = [("n1", 0), ("n4", 9)].map(|(node, total)| TransferRow {
+                node: node.to_owned(),
+                up: true,
+                adopted: true,
+                total,
+                ..TransferRow::default()
+            });
+            change(&mut rows);
+            delay(&RingStatus {
+                state: Phase::Moving,
+                transfers: rows.to_vec(),
+                ..RingStatus::default()
+            })
+        };
+        let said = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskFull));
+        assert_eq!(said, "data is moving to n4");
+        let said = delay_with(|[_, new]| new.obstacle = Some(ConditionKind::DiskFull));
+        assert!(said.contains("nearly full on n4"), "{said}");
+        let said = delay_with(|[source, _]| source.obstacle = Some(ConditionKind::DiskHanging));
+        assert!(said.contains("waits for n1: the disk hangs"), "{said}");
+        let said = delay_with(|[_, new]| new.unreachable_source = Some("n1".to_owned()));
+        assert!(said.contains("n4 waits for data from n1"), "{said}");
+    }
+}
