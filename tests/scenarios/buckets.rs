@@ -206,6 +206,7 @@ fn change_buckets_while_moving(story: &mut Story) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_stalled() {
     for n in [3, 5] {
         let mut story = with_long_timeouts(379, 1);

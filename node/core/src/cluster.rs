@@ -9,14 +9,13 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
+use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
 use crate::{
     cluster::{
         access::AccessTable,
         addresses::AddressBook,
         buckets::{BadCatalogue, Bucket, Catalogue},
-        health::Health,
         heartbeats::Heartbeats,
         options::Options,
         pending::PendingMember,
@@ -57,6 +56,18 @@ pub mod pending;
 const SITE_MEMBERS_MIN: usize = 3;
 /// The address that clients get for a removed member while its data still moves. Nobody can dial it.
 const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The observations from which `health` derives conditions.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// The conditions of this node that the server has observed.
+    pub(crate) of_host: Vec<NodeCondition>,
+    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
+    /// report, because a node whose disk hangs cannot adopt the next one.
+    obstacles: LiteMap<NodeId, ConditionKind>,
+    /// When each dead member last asked to join, which is its only sign of life.
+    removed_heard: LiteMap<NodeId, Instant>,
+}
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]

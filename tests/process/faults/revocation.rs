@@ -58,6 +58,13 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
             .lines()
             .any(|line| line.contains("peer=\"n3\"") && line.contains("expired"))
     });
+    wait_until("the status gives the reason", || {
+        let line = format!("status --pin --node {}", dev.address(1));
+        let said = dev.plain(&words(&line)).output().unwrap().stdout;
+        String::from_utf8_lossy(&said)
+            .lines()
+            .any(|line| line.contains("connect to n3") && line.contains("expired"))
+    });
 
     // Without a majority, the error has the id for `revoked_tokens`.
     dev.node("kill", 2);

@@ -77,9 +77,11 @@ impl Buckets {
     /// fixed setting.
     pub fn adopted(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
         self.epoch = config.epoch.get();
-        let Ok(catalogue) = Catalogue::from_bytes(&config.buckets) else {
+        let Ok(mut catalogue) = Catalogue::from_bytes(&config.buckets) else {
             return Ok(());
         };
+        // The ring, not the stored catalogue, has the current replica counts of a placement.
+        catalogue.set_placements(&config.reading(), &catalogue.by_name());
         let list = catalogue.list().into_iter();
         let now: BTreeMap<String, BucketInfo> =
             list.map(|info| (info.name.clone(), info)).collect();

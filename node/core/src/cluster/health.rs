@@ -3,25 +3,10 @@
 //! The server observes the disk and the certificates, and this module adds the node's membership. Health
 //! checks, the status and the log all use the resulting set. No protocol depends on it.
 
-use std::collections::BTreeMap;
-
-use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition};
 
 use super::{Cluster, admission::APPLICANT_SILENCE_MAX, is_ring_member};
-
-/// The observations from which conditions are derived.
-#[derive(Debug, Default)]
-pub(crate) struct Health {
-    /// The conditions of this node that the server has observed.
-    pub(crate) of_host: Vec<NodeCondition>,
-    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
-    /// report, because a node whose disk hangs cannot adopt the next one.
-    obstacles: BTreeMap<NodeId, ConditionKind>,
-    /// When each dead member last asked to join, which is its only sign of life.
-    removed_heard: BTreeMap<NodeId, Instant>,
-}
 
 impl Cluster {
     /// Returns all conditions of this node.

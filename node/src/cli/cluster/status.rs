@@ -232,7 +232,8 @@ fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
         .map(|(what, job)| format!("{what} on {}: {}", node.name, progress(job)))
 }
 
-/// Returns a remark for each failed connection between two nodes that are up.
+/// Returns a remark for each failed connection between two nodes that are up, and for each rejected
+/// certificate. A node with such a certificate looks down, and cannot report its own condition.
 fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
     let is_up = |name: &String| {
         nodes
@@ -240,7 +241,10 @@ fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
             .any(|node| node.name == *name && node.state.is_alive())
     };
     let pairs = nodes.iter().flat_map(|node| {
-        let failures = node.unreachable.iter().filter(|(peer, _)| is_up(peer));
+        let failures = node
+            .unreachable
+            .iter()
+            .filter(|(peer, why)| is_up(peer) || why.contains("certificate"));
         failures.map(|(peer, why)| format!("{} cannot connect to {peer} at {why}", node.name))
     });
     pairs.collect()

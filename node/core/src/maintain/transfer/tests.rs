@@ -433,16 +433,47 @@ fn toggle_bucket(fixture: &mut Fixture) {
     fixture.adopt(&config.defining(catalogue.to_bytes().into(), config.note.clone()));
 }
 
+/// The drop joins ranges that the bucket's placement had kept apart.
 #[test]
-fn a_rebuild_resumes_after_the_last_bucket_of_a_placement_is_dropped() {
+fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_dropped() {
     let mut fixture = Fixture::new(3);
     toggle_bucket(&mut fixture);
     suspend(&mut fixture);
-    let pull = next_pull(&mut fixture);
-    answer(&mut fixture, &pull, HALFWAY..HALFWAY + 1);
+    let mut done = Vec::new();
+    let mut slow = None;
+    for _ in 0..20 {
+        for pull in fixture.range_reads() {
+            let tokens = pull.request.keys.tokens();
+            if *tokens.start() == 0 {
+                answer(&mut fixture, &pull, 7..8);
+                slow = Some(pull.to);
+            } else if *tokens.start() != 7 {
+                let page = fixture.current_transfer_page(Vec::new());
+                fixture.send_page(&pull, Ok(page));
+                done.push((pull.to, tokens));
+            }
+        }
+        fixture.pass(50);
+    }
     toggle_bucket(&mut fixture);
-    fixture.pass(1_000);
-    assert_eq!(restart(&mut fixture), HALFWAY);
+    fixture.sent.clear();
+    fixture.restart();
+    fixture.pass(300);
+    let pulled = fixture.transfer(&[]);
+    assert!(
+        pulled.contains(&(slow.unwrap(), 7..=2 * HALFWAY - 1)),
+        "{pulled:?}"
+    );
+    assert!(pulled.len() < 2 * 16);
+    done.extend(pulled);
+    for source in [node(2), node(3)] {
+        for token in (0..64).map(|partition| (partition << 58) + 8) {
+            assert!(
+                done.iter()
+                    .any(|(from, range)| *from == source && range.contains(&token))
+            );
+        }
+    }
 }
 
 #[test]

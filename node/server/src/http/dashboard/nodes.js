@@ -239,6 +239,10 @@ function away(view, node) {
   if (node.state === "suspect") {
     return ["warn", `${text} It has not responded to its peers recently.`];
   }
+  // A node whose certificate is rejected cannot report its own condition.
+  const failures = view.status.nodes.map(({ unreachable }) => unreachable[node.name]);
+  const rejection = failures.find((why) => why?.includes("certificate"));
+  if (rejection) return ["bad", `${text} Its peers cannot connect to ${rejection}`];
   const takesPart = view.transfers?.transfers.some((row) => row.node === node.name);
   const delays = view.status.cluster.ring_state !== "stable" && takesPart;
   if (!node.owned && !delays) return ["warn", `${text} It owns no partitions.`];
