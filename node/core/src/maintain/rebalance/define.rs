@@ -18,7 +18,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::{
     AccessChange, AccessReply, BucketChange, BucketInfo, BucketOptions, ErrorBody, ErrorCode,
-    Response, bulk_load::LoadChange,
+    MaintenanceReply, Response, bulk_load::LoadChange,
 };
 
 use super::floors::catalogue_for_epoch;
@@ -45,6 +45,10 @@ pub(crate) enum Definition {
         change: BucketChange,
     },
     Access(AccessChange),
+    /// Raises the cluster version, now that these nodes have raised their data directories.
+    Version {
+        raised: BTreeSet<NodeId>,
+    },
     /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
     Stopped {
         bucket: Box<BucketInfo>,
@@ -58,7 +62,7 @@ impl Definition {
     pub(super) fn needs_stable_ring(&self, cx: &Cx<'_>) -> bool {
         let (name, change) = match self {
             Self::Bucket { name, change } => (name, change),
-            Self::Access(_) => return false,
+            Self::Access(_) | Self::Version { .. } => return false,
             Self::Stopped { .. } => return true,
         };
         let catalogue = &cx.cluster.catalogue;
@@ -123,6 +127,7 @@ pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
 pub(crate) enum Outcome {
     Bucket(Box<BucketInfo>),
     Access,
+    Version,
 }
 
 #[derive(Debug)]
@@ -272,7 +277,10 @@ impl DefineOp {
                     unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
                 }))
             }
-            Outcome::Bucket(_) | Outcome::Access => return self.wait(),
+            Outcome::Version if is_confirmed => {
+                Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
+            }
+            Outcome::Bucket(_) | Outcome::Access | Outcome::Version => return self.wait(),
         };
         cx.finish(self.origin, response)
     }
@@ -284,6 +292,7 @@ impl DefineOp {
                 (format!("bucket {:?}", bucket.name), "bucket show")
             }
             Definition::Access(_) => ("access".to_owned(), "access list"),
+            Definition::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
         };
         let needs_stable = self.definition.needs_stable_ring(cx);
         // For the owner of a load, `conflict` means that it has lost the load.
