@@ -552,7 +552,9 @@ fn more_time(request: &Request) -> Duration {
 fn route(request: &Request) -> Route<'_> {
     match request {
         Request::Get(get) => Route::Key(&get.bucket, &get.key),
-        Request::Put(write) | Request::Delete(write) => Route::Key(&write.bucket, &write.key),
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+            Route::Key(&write.bucket, &write.key)
+        }
         Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
         Request::Query(query) => route_of(query),
         Request::Wait(wait) => match &wait.watched {
@@ -591,7 +593,7 @@ fn stamp(request: &mut Request, left: Duration, again: bool) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {
         Request::Get(get) => get.timeout_ms = left,
-        Request::Put(write) | Request::Delete(write) => {
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             write.timeout_ms = left;
             write.retry |= again;
             write.resent |= again;

@@ -224,7 +224,9 @@ impl Client {
         let mut is_first = true;
         loop {
             let id = self.pool.begin_write();
-            if let Request::Put(write) | Request::Delete(write) = &mut request {
+            if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) =
+                &mut request
+            {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));

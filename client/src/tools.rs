@@ -4,7 +4,7 @@
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest,
-    QueryReply, Request, Response, RingRequest, RingStatus, WriteReply,
+    QueryReply, Request, Response, Restore, RingRequest, RingStatus, WriteReply,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -20,7 +20,7 @@ use crate::{
         keys::Keys,
         lock::LockGuard,
         query::Query,
-        write::Write,
+        write::{Put, Write},
     },
 };
 
@@ -140,6 +140,12 @@ pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
 pub const fn blind<Kind>(mut write: Write<Kind>) -> Write<Kind> {
     write.request.blind = true;
     write
+}
+
+/// Turns a put into a [restore request](Request::Restore).
+pub fn restore(mut put: Put, restore: Restore) -> Put {
+    put.request.restore = Some(Box::new(restore));
+    put
 }
 
 /// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it.

@@ -16,6 +16,7 @@
 //! | both sides of a cut | `network_partitions` |
 //! | grants and revocations | `access` |
 //! | bulk loads | `swaps` |
+//! | keys from backups | `restores` |
 //! | several sites | `sites` |
 //! | large clusters | `scale` |
 //! | paths that few seeds reach | `rare_paths` |
@@ -68,6 +69,7 @@ mod network_partitions;
 mod quarantine;
 mod rare_paths;
 mod reads;
+mod restores;
 mod retries;
 mod ring;
 mod scale;

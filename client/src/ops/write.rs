@@ -471,7 +471,9 @@ impl<Kind> Write<Kind> {
         // A delete that read the key first cannot be repeated exactly: the caller never sees the
         // causal context from that read.
         let is_repeatable = !self.reads_first;
-        let request = if self.request.value.is_some() {
+        let request = if self.request.restore.is_some() {
+            Request::Restore(self.request)
+        } else if self.request.value.is_some() {
             Request::Put(self.request)
         } else {
             Request::Delete(self.request)

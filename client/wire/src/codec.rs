@@ -89,6 +89,7 @@ impl Request {
             Self::Get(_) => kind::GET,
             Self::Put(_) => kind::PUT,
             Self::Delete(_) => kind::DELETE,
+            Self::Restore(_) => kind::RESTORE,
             Self::Keys(_) => kind::KEYS,
             Self::Query(_) => kind::QUERY,
             Self::Wait(_) => kind::WAIT,
@@ -108,7 +109,9 @@ impl Request {
         let kind = self.kind();
         match self {
             Self::Get(body) => frame::append(out, kind, id, body),
-            Self::Put(body) | Self::Delete(body) => frame::append(out, kind, id, body),
+            Self::Put(body) | Self::Delete(body) | Self::Restore(body) => {
+                frame::append(out, kind, id, body)
+            }
             Self::Keys(body) => frame::append(out, kind, id, body),
             Self::Query(body) => frame::append(out, kind, id, body),
             Self::Wait(body) => frame::append(out, kind, id, body),
@@ -129,6 +132,7 @@ impl Request {
             Self::Get(get) => ("get", &get.bucket[..]),
             Self::Put(write) => ("put", &write.bucket[..]),
             Self::Delete(write) => ("delete", &write.bucket[..]),
+            Self::Restore(write) => ("restore", &write.bucket[..]),
             Self::Keys(keys) => ("keys", &keys.bucket[..]),
             Self::Wait(wait) => ("wait", wait.watched.bucket()),
             Self::Feed(feed) => ("feed", &feed.bucket[..]),
@@ -157,6 +161,7 @@ impl Request {
             kind::GET => Self::Get(decode_body(body)?),
             kind::PUT => Self::Put(decode_body(body)?),
             kind::DELETE => Self::Delete(decode_body(body)?),
+            kind::RESTORE => Self::Restore(decode_body(body)?),
             kind::KEYS => Self::Keys(decode_body(body)?),
             kind::QUERY => Self::Query(decode_body(body)?),
             kind::WAIT => Self::Wait(decode_body(body)?),

@@ -21,7 +21,7 @@ pub const VERSION: u8 = 1;
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// Largest body of a request: the largest value and the other fields.
 pub const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
-/// Largest body of an answer, or of a message between nodes, which may contain all siblings of a key.
+/// Largest body of a response, a restore or a message between nodes, which may contain all siblings of a key.
 /// Each coordinator limits a key's siblings to a few values of the largest size, but siblings that
 /// many coordinators wrote concurrently can add up to more.
 pub const ANSWER_BYTES_MAX: usize = 256 << 20;
@@ -51,6 +51,8 @@ pub mod kind {
     pub const WAIT: u16 = 10;
     /// [`Request::Feed`](crate::Request::Feed).
     pub const FEED: u16 = 11;
+    /// [`Request::Restore`](crate::Request::Restore).
+    pub const RESTORE: u16 = 12;
     /// [`Request::Maintenance`](crate::Request::Maintenance).
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
@@ -275,7 +277,7 @@ fn or_undo(
 /// Writes the header of the frame that begins at `start`, once its body is complete.
 fn put_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<(), EncodeError> {
     let length = out.len() - start - HEADER_BYTES;
-    let body_max = if kind < kind::GOT {
+    let body_max = if kind < kind::GOT && kind != kind::RESTORE {
         BODY_BYTES_MAX
     } else {
         ANSWER_BYTES_MAX
@@ -318,6 +320,7 @@ const FIRST_RESERVE_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct FrameReader {
     body_max: usize,
+    allows_restores: bool,
     input: VecDeque<Bytes>,
     head: [u8; HEADER_BYTES],
     head_filled: usize,
@@ -349,6 +352,7 @@ impl FrameReader {
     fn with_body_max(body_max: usize) -> Self {
         Self {
             body_max,
+            allows_restores: false,
             input: VecDeque::new(),
             head: [0; HEADER_BYTES],
             head_filled: 0,
@@ -361,6 +365,11 @@ impl FrameReader {
     /// Raises the body size limit to that for answers, once the stream is known to come from a node.
     pub const fn allow_answers(&mut self) {
         self.body_max = ANSWER_BYTES_MAX;
+    }
+
+    /// Raises the size limit of restore requests to that of responses, for a client that may send them.
+    pub const fn allow_restores(&mut self) {
+        self.allows_restores = true;
     }
 
     /// Gives the reader the next chunk of bytes received from the stream.
@@ -427,7 +436,11 @@ impl FrameReader {
                 self.head_filled += taken;
                 self.drop_spent_front();
             }
-            self.header = Some(Header::decode(self.head, self.body_max)?);
+            let restore = Header::decode(self.head, ANSWER_BYTES_MAX)
+                .ok()
+                .filter(|header| self.allows_restores && header.kind == kind::RESTORE);
+            self.header =
+                Some(restore.map_or_else(|| Header::decode(self.head, self.body_max), Ok)?);
         }
         Ok(self.header)
     }

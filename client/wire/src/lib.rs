@@ -49,6 +49,7 @@ mod progress;
 pub mod query;
 pub mod request;
 pub mod response;
+mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
@@ -86,6 +87,7 @@ pub use response::{
     IndexBuild, KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply,
     RoundReport, SiteLag, UnderReplicated, WriteReply,
 };
+pub use restore::{Restore, RestoredSibling};
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
 pub use sites::{BadSites, Sites};

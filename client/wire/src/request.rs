@@ -23,6 +23,10 @@ pub enum Request {
     Put(WriteRequest),
     /// Write a tombstone.
     Delete(WriteRequest),
+    /// Give a key all its values from a backup in one step, regardless of the bucket's limits. Needs the
+    /// role `admin`. Fails with `conflict` if the key has changed since `context` was read, or if it has
+    /// a record and there is no context.
+    Restore(WriteRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.
@@ -182,7 +186,7 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
     /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix
-    /// milliseconds, or zero. The first node sets it before it forwards the write, and a restore backdates
+    /// milliseconds, or zero. The first node sets it before it forwards the write, and `salvage` backdates
     /// its writes with it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
@@ -204,6 +208,9 @@ pub struct WriteRequest {
     pub if_version: Option<u64>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// Required in a [`Request::Restore`], and rejected in a put or a delete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<crate::Restore>>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]

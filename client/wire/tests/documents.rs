@@ -1,6 +1,6 @@
-//! The bytes of patches and conflicts.
+//! The bytes of patches, conflicts and restores.
 
-use quorate_wire::{Conflicts, Mode, Update, Version};
+use quorate_wire::{Conflicts, Mode, Restore, RestoredSibling, Update, Version};
 
 #[test]
 fn documents_have_these_bytes() {
@@ -13,4 +13,17 @@ fn documents_have_these_bytes() {
     let bytes = rmp_serde::to_vec_named(&version).unwrap();
     assert!(bytes.ends_with(b"\xa9conflicts\x81\xa2/a\x91\xc4\x041.10"));
     assert_eq!(rmp_serde::from_slice::<Version>(&bytes).unwrap(), version);
+}
+
+#[test]
+fn a_restore_has_these_bytes() {
+    let restore = Restore {
+        bucket_id: 1,
+        began_ms: Some(2),
+        siblings: vec![RestoredSibling::default()],
+        conflicts: Conflicts::from([("/a".to_owned(), vec!["3".into()])]),
+    };
+    let bytes = b"\x84\xa9bucket_id\x01\xa8began_ms\x02\xa8siblings\x91\x83\xa5value\xc4\x00\
+        \xadexpires_at_ms\xc0\xaccontent_type\xc0\xa9conflicts\x81\xa2/a\x91\xc4\x013";
+    assert_eq!(rmp_serde::to_vec_named(&restore).unwrap(), bytes);
 }

@@ -58,6 +58,7 @@ pub(crate) enum BulkCommand {
         "restore monday",
         "restore monday --bucket default --as earlier",
         "restore monday --merge --dry-run",
+        "restore monday --bucket default --key cart --replace",
     ]))]
     Restore(backup::RestoreArgs),
 }

@@ -13,7 +13,12 @@ fn a_backup_of_format_1_is_restored() {
     let fixture = fixture.to_str().unwrap();
     let dev = Dev::start();
     assert_eq!(dev.ok(&["backup", "verify", fixture]).json["keys"], 5);
-    dev.ok(&["restore", fixture]);
+    let restored = dev.ok(&["restore", fixture]).json;
+    assert!(
+        restored["access"]["warnings"]
+            .to_string()
+            .contains("no access rules")
+    );
 
     // The key `gone` was deleted between the full backup and the incremental one.
     let default = [
@@ -98,7 +103,7 @@ fn values_that_have_expired_since_replace_nothing() {
 }
 
 #[test]
-fn a_merge_completes_its_own_siblings_and_keeps_a_resolved_conflict() {
+fn a_merge_keeps_a_resolved_conflict() {
     let dev = Dev::start();
     for value in ["milk", "salt", "tea"] {
         dev.ok(&["put", "default", "cart", value, "--w", "3"]);
@@ -111,27 +116,6 @@ fn a_merge_completes_its_own_siblings_and_keeps_a_resolved_conflict() {
         1
     );
     assert_eq!(dev.ok(&["get", "default", "cart"]).values(), ["milk"]);
-
-    // The bucket's limit of two siblings interrupts the restore of the key after two of its three.
-    dev.ok(&[
-        "bucket",
-        "create",
-        "copy",
-        "--w",
-        "3",
-        "--siblings-warn",
-        "2",
-        "--siblings-max",
-        "2",
-    ]);
-    let merge = ["restore", "b", "--as", "copy", "--merge"];
-    assert_eq!(dev.run(&merge).exit, 1);
-    dev.ok(&["bucket", "set", "copy", "--siblings-max", "3"]);
-    dev.ok(&merge);
-    assert_eq!(
-        dev.ok(&["get", "copy", "cart"]).values(),
-        ["milk", "salt", "tea"]
-    );
 }
 
 #[test]
@@ -168,7 +152,7 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
 }
 
 #[test]
-fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits() {
+fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
     let dev = Dev::start();
     for value in ["a", "b", "c"] {
         dev.ok(&["put", "default", "k", value]);
@@ -191,9 +175,10 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_changes_no_key_beyond_its_limits
     ]);
     dev.ok(&["put", "few", "k", "precious"]);
     let replace = ["restore", "b", "--as", "few", "--replace", "--dry-run"];
-    assert!(!dev.output(&replace).status.success());
-    assert!(!dev.output(&replace[..5]).status.success());
+    dev.ok(&replace);
     assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["precious"]);
+    dev.ok(&replace[..5]);
+    assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["a", "b", "c"]);
 }
 
 #[test]
@@ -238,4 +223,88 @@ fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
     dev.ok(&words("backup next --bucket hits --since full"));
     dev.ok(&words("restore next --bucket hits --as copy"));
     assert_eq!(export(&dev, "copy"), rest);
+}
+
+#[test]
+fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
+    let dev = Dev::shared_with("partly --mode lww");
+    let keys = ["a", "ab", "b1", "b2", "new"];
+    let values = || keys.map(|key| dev.run(&["get", "partly", key]).values().concat());
+    for key in &keys[..4] {
+        dev.ok(&["put", "partly", key, "good"]);
+    }
+    dev.ok(&words("backup b --bucket partly"));
+    for key in keys {
+        dev.ok(&["put", "partly", key, "bad"]);
+    }
+    dev.ok(&words("delete partly b1"));
+    dev.ok(&words("restore b --bucket partly --prefix b"));
+    assert_eq!(values(), ["bad", "bad", "good", "bad", "bad"]);
+    let partly = dev.run(&words(
+        "restore b --bucket partly --key a --key new --replace",
+    ));
+    assert_eq!(partly.exit, 1);
+    assert_eq!(partly.json["buckets"][0]["missing"][0]["key"], "new");
+    assert_eq!(values(), ["good", "bad", "good", "bad", "bad"]);
+    assert_eq!(
+        dev.run(&words("restore b --bucket partly --prefix c")).exit,
+        1
+    );
+    dev.refused(2, "invalid_argument", &words("restore b --key a"));
+}
+
+#[test]
+fn an_incremental_backup_of_a_bucket_that_became_sorted_has_no_old_keys() {
+    let dev = Dev::shared_with("resorted");
+    for line in [
+        "put resorted old v",
+        "backup monday --bucket resorted",
+        "bucket drop resorted --yes",
+        "bucket create resorted --sorted",
+        "put resorted new v",
+        "backup tuesday --bucket resorted --since monday",
+    ] {
+        dev.ok(&words(line));
+    }
+    assert_eq!(dev.ok(&words("backup verify tuesday")).json["keys"], 1);
+}
+
+#[test]
+fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
+    let [old, new] = [1, 1].map(Dev::of);
+    let unknown = old.ok(&words("access revoke --id 0123456789abcdef")).json;
+    assert!(unknown["warning"].is_string());
+    for line in [
+        "put default k v",
+        "access grant shop --write default",
+        "access grant fired --read default",
+        "access revoke thief",
+        "backup b",
+    ] {
+        old.ok(&words(line));
+    }
+    let backup = old.dir.path().join("b");
+    let rules_after = |option| {
+        let restored = new
+            .ok(&["restore", backup.to_str().unwrap(), "--merge", option])
+            .json;
+        assert!(
+            restored["access"]["warnings"]
+                .to_string()
+                .contains("repeat all revocations")
+        );
+        new.ok(&words("access list")).json
+    };
+    new.ok(&words("access revoke fired"));
+    assert_eq!(rules_after("--dry-run")["revoked_users"], json!(["fired"]));
+    let rules = rules_after("--timeout=60s");
+    assert_eq!(rules["revoked_users"], json!(["fired", "thief"]));
+    assert_eq!(rules["revoked_credentials"], json!(["0123456789abcdef"]));
+    assert_eq!(
+        rules["grants"],
+        json!({"shop": {"read": [], "write": ["default"]}})
+    );
+    new.ok(&words("access grant shop"));
+    assert_eq!(rules_after("--timeout=60s")["grants"], json!({}));
+    assert_eq!(rules_after("--grants")["grants"], rules["grants"]);
 }

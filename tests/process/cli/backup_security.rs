@@ -218,6 +218,8 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&verified.stderr).contains("is not encrypted"));
+    let mixed = dev.output(&words("backup mixed --since plain -R both"));
+    assert!(String::from_utf8_lossy(&mixed.stderr).contains("is not encrypted"));
     fs::rename(path("plain/backup.json"), path("plain/unfinished.json")).unwrap();
     refused(&dev, "backup plain -R both", "is not encrypted");
 }

@@ -219,9 +219,8 @@ fn restore_conflicts(dev: &Dev) {
     dev.ok(&words("backup tuesday --bucket users --since monday"));
     dev.ok(&words("restore tuesday --as again --replace"));
     assert_eq!(export("again"), tuesday);
-    // An interrupted restore leaves the same state.
     dev.ok(&words("restore monday --as again --merge"));
-    assert_eq!(export("again"), monday);
+    assert_eq!(export("again"), tuesday, "the conflicts stay resolved");
     printed(dev, r#"patch again ann {"n":0,"new":1}"#);
     dev.ok(&words("restore monday --as again --replace"));
     assert_eq!(export("again"), monday);

@@ -220,6 +220,7 @@ fn quic_rows() -> Vec<(Need, Request)> {
     rows! { Request:
         Request::Get(_) => [(Read, Request::Get(get))],
         Request::Put(_) => [(Write, Request::Put(write.clone()))],
+        Request::Restore(_) => [(Admin, Request::Restore(write.clone()))],
         Request::Delete(_) => [(Write, Request::Delete(write))],
         Request::Keys(_) => [(Read, Request::Keys(keys))],
         Request::Query(_) => [(Read, Request::Query(items)), (Read, Request::Query(index))],

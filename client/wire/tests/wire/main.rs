@@ -500,6 +500,7 @@ fn every_kind_has_a_number_of_its_own() {
         (kind::GET, 1),
         (kind::PUT, 2),
         (kind::DELETE, 3),
+        (kind::RESTORE, 12),
         (kind::KEYS, 4),
         (kind::EXPLAIN, 5),
         (kind::BUCKET, 6),

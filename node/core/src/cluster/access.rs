@@ -103,7 +103,7 @@ impl<'a> Right<'a> {
             }
             // A plan names buckets in its warnings.
             Request::RingChange(request) if request.action.is_query() => Self::READ_ALL,
-            Request::RingChange(_) | Request::Access(_) => Self::ADMIN,
+            Request::RingChange(_) | Request::Access(_) | Request::Restore(_) => Self::ADMIN,
             Request::Maintenance(request) => Self::of_maintenance(&request.action),
         }
     }

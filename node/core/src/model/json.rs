@@ -2,6 +2,7 @@
 //!
 //! Only objects are taken apart. Arrays and scalars stay text, so numbers keep their digits.
 
+mod conflicts;
 mod reader;
 #[cfg(test)]
 pub(crate) mod sample;
@@ -10,9 +11,10 @@ mod tests;
 mod tree;
 
 pub use self::{
+    conflicts::conflict_layers,
     reader::{BadDocument, DEPTH_MAX, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_within},
     tree::{Json, Object, content_type, count_fields, merge_patch, pointer, render, write_name},
 };
 
-/// Merges can make a document outgrow its limits. A restore takes this many times the fields and the bytes.
+/// Merges can make a document outgrow its limits. A put may write back this many times the fields.
 pub const OUTGROWN_FACTOR: u8 = 4;

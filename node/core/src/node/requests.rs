@@ -76,6 +76,7 @@ impl Parts {
             Request::Get(_)
             | Request::Put(_)
             | Request::Delete(_)
+            | Request::Restore(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)

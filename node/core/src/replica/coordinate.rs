@@ -16,8 +16,12 @@ use super::{
 };
 use crate::{
     model::versions::{
-        Coordinated, OpId, VersionSet,
-        mode::{Effect, document, lww, set, siblings},
+        Admission, Coordinated, OpId, VersionSet, VersionWrite,
+        mode::{
+            Effect, document, lww,
+            restore::{self, Restoration, Shape},
+            set, siblings,
+        },
     },
     storage::format,
 };
@@ -76,6 +80,8 @@ impl Replica {
         }
         named.push(write.op);
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
+        // A delta would lack the operation ids of all but the first value of a restore.
+        let has_one_op = intent.restoration.is_none();
         match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
                 dot,
@@ -85,7 +91,9 @@ impl Replica {
                 // The owners are unlikely to include what a fallback holds.
                 let before =
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
-                let delta = before.map(|before| version_set.since(before, &named));
+                let delta = before
+                    .filter(|_| has_one_op)
+                    .map(|before| version_set.since(before, &named));
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
                 entry.latest = encode_record(&location.key, version_set, suspect);
@@ -162,6 +170,45 @@ impl Replica {
             }
             Effect::DeleteCounter => {
                 self.apply_counter_write(location, local, &write, admission, None)
+            }
+            Effect::Restore => {
+                let restoration = intent.restoration.expect("a restore has its values");
+                self.restore(location, local, write, admission, &restoration)
+            }
+        }
+    }
+
+    /// Replaces all values of a key with those from a backup.
+    fn restore(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        mut write: VersionWrite,
+        admission: &Admission,
+        restoration: &Restoration,
+    ) -> Result<Coordinated, Refusal> {
+        if local.is_some_and(|local| restoration.is_applied(local, &write)) {
+            return Ok(Coordinated::AlreadyApplied);
+        }
+        restoration.check(local, &write, admission)?;
+        // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
+        write.sent_ms = None;
+        match &restoration.shape {
+            Shape::Versions => Ok(restoration.put_versions(local, &mut self.minter, write)),
+            Shape::Document(layers) => {
+                restoration.put_document(local, &mut self.minter, &write, layers)
+            }
+            Shape::Counter(counting) => {
+                let cleared = local
+                    .map(|local| restore::cleared_counter(local, &write.context))
+                    .transpose()?;
+                self.apply_counter_write(
+                    location,
+                    cleared.as_ref(),
+                    &write,
+                    &restore::UNLIMITED,
+                    Some(*counting),
+                )
             }
         }
     }

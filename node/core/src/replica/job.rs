@@ -20,8 +20,10 @@ use crate::{
         gc_epoch::GcEpoch,
         indexed_queue::IndexedQueue,
         versions::{
-            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite, counter::Base,
-            mode::Effect, strong::Round,
+            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite,
+            counter::Base,
+            mode::{Effect, restore::Restoration},
+            strong::Round,
         },
     },
     storage::{RecordKey, Ticket, format::Record, pieces},
@@ -157,6 +159,8 @@ impl Caller {
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
     pub(crate) effect: Effect,
+    /// Present if the effect is a restore.
+    pub(crate) restoration: Option<Arc<Restoration>>,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an

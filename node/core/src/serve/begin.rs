@@ -9,7 +9,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
     ErrorBody, ErrorCode, KeysRequest, Limit, QueryRequest, Request, Response, RingReply,
-    WriteRequest,
+    WriteRequest, frame::VALUE_BYTES_MAX,
 };
 
 use crate::{
@@ -83,6 +83,15 @@ fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
             write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
             "; nothing was applied",
         ),
+        // A restored key may be larger than the whole limit. The server has reserved memory for all of it.
+        Request::Restore(write) => (
+            write
+                .value
+                .as_ref()
+                .map_or(0, Bytes::len)
+                .min(VALUE_BYTES_MAX),
+            "; nothing was applied",
+        ),
         Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             (0, "; nothing was changed")
         }
@@ -105,6 +114,7 @@ const fn is_data_request(request: &Request) -> bool {
         Request::Get(_)
             | Request::Put(_)
             | Request::Delete(_)
+            | Request::Restore(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)
@@ -141,6 +151,7 @@ pub(crate) fn begin(
         ),
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
+        Request::Restore(write) => client_write(write, Arrival::Restore),
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
             let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
@@ -383,7 +394,7 @@ fn coordinator_role(
         fallbacks.unwrap_or_default()
     };
     match arrival {
-        Arrival::Put | Arrival::Delete => {
+        Arrival::Put | Arrival::Delete | Arrival::Restore => {
             // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
             // cluster's time and this node does not know it yet.
             let lacks_room = cluster.host_status.disk_low && write.value.is_some();

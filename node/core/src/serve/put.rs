@@ -362,6 +362,7 @@ impl WriteOp {
         let intent = Intent {
             write: version,
             effect: write.effect,
+            restoration: write.restoration.clone(),
             base,
             gc_epoch,
             admission: Admission {
@@ -446,6 +447,8 @@ impl WriteOp {
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = version_set.shown_to_writer(self.write.op, own, now_ms);
+        // The sender of a restore knows the values, which may be very large.
+        let siblings = siblings.filter(|_| self.write.restoration.is_none());
         let default_number = self
             .changes
             .or_else(|| self.write.effect.rules().default_number);

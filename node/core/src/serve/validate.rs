@@ -5,6 +5,10 @@
 //!
 //! Not decided here: which node coordinates the write (`begin`), and whether its condition holds.
 
+mod restore;
+
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_wire::{
     Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteRequest,
@@ -23,7 +27,7 @@ use crate::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, Effect, EffectOf, Protocol, TtlStart},
+            mode::{self, Effect, EffectOf, Protocol, TtlStart, restore::Restoration},
             strong::{self, apply},
         },
     },
@@ -39,6 +43,8 @@ pub(crate) enum Arrival {
     Put,
     /// As a client's delete.
     Delete,
+    /// As a client's restore request.
+    Restore,
     /// From another node, which may ask this one to coordinate as a fallback.
     Forwarded { is_fallback: bool },
 }
@@ -62,6 +68,8 @@ pub(crate) struct EventualWrite {
     pub(crate) value: Option<Bytes>,
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: Effect,
+    /// Present if the effect is a restore.
+    pub(crate) restoration: Option<Arc<Restoration>>,
     /// True if an earlier attempt may have been applied, and not only the operation id be old.
     pub(crate) is_resent: bool,
     pub(crate) precondition: Precondition,
@@ -103,6 +111,7 @@ pub(crate) fn validate(
     request: &mut WriteRequest,
     arrival: Arrival,
 ) -> Result<ValidWrite, ErrorBody> {
+    restore::check_request(cx, request, arrival)?;
     match (arrival, &request.value) {
         (Arrival::Put, None) => return Err(invalid("a put needs a value")),
         (Arrival::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
@@ -171,8 +180,12 @@ pub(crate) fn validate(
         context,
         timing,
     };
+    if request.restore.is_some() {
+        return restore::validate(parts, request, arrival);
+    }
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
+            let effect_of = restore::effect_for_old_cli(cx, &parts, request).unwrap_or(effect_of);
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
@@ -230,7 +243,7 @@ fn validate_eventual(
         return Err(mode::bucket_error(info, why));
     }
     let size = request.value.as_ref().map_or(0, Bytes::len);
-    if size > info.value_bytes_max as usize {
+    if size > info.value_bytes_max as usize && request.restore.is_none() {
         return Err(invalid(format!(
             "a value in bucket {:?} must be at most {} bytes, not {size}",
             info.name, info.value_bytes_max
@@ -253,6 +266,7 @@ fn validate_eventual(
         value: request.value.clone(),
         content_type: request.content_type.clone(),
         effect,
+        restoration: None,
         is_resent: request.resent,
         precondition: match request.condition {
             Condition::None if !effect.rules().replaces_context && request.context.is_some() => {

@@ -44,6 +44,7 @@ impl Register {
             | Request::Query(_)
             | Request::Wait(_)
             | Request::Feed(_)
+            | Request::Restore(_)
             | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring

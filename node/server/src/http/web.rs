@@ -115,7 +115,9 @@ impl HttpFrontend {
         }
         let timeout_ms = match request {
             Request::Get(get) => &mut get.timeout_ms,
-            Request::Put(write) | Request::Delete(write) => &mut write.timeout_ms,
+            Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+                &mut write.timeout_ms
+            }
             Request::Keys(keys) => &mut keys.timeout_ms,
             Request::Query(query) => &mut query.timeout_ms,
             Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,

@@ -31,7 +31,7 @@ impl BucketSlot {
     pub(crate) fn for_request(request: &Request) -> Option<Self> {
         let bucket = match request {
             Request::Get(get) => &get.bucket,
-            Request::Put(write) | Request::Delete(write) => &write.bucket,
+            Request::Put(write) | Request::Delete(write) | Request::Restore(write) => &write.bucket,
             Request::Keys(keys) => &keys.bucket,
             Request::Query(query) => &query.bucket,
             Request::Wait(_)
@@ -81,7 +81,10 @@ impl AnswerSizes {
         if let Request::Query(_) | Request::Keys(KeysRequest { values: true, .. }) = request {
             return self.pages[slot].load(Ordering::Relaxed);
         }
-        let is_write = matches!(request, Request::Put(_) | Request::Delete(_));
+        let is_write = matches!(
+            request,
+            Request::Put(_) | Request::Delete(_) | Request::Restore(_)
+        );
         let means = if is_write { &self.writes } else { &self.reads };
         means[slot].load(Ordering::Relaxed)
     }

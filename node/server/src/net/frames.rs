@@ -85,6 +85,11 @@ impl Frames {
         self.reader.allow_answers();
     }
 
+    /// Accepts restore requests of the same size.
+    pub(crate) const fn allow_restore_frame_size(&mut self) {
+        self.reader.allow_restores();
+    }
+
     /// Waits for data and appends every complete frame. Returns false at the end of the stream.
     ///
     /// Cancel-safe: no data that was read is lost.

@@ -92,6 +92,7 @@ fn describe(request: &Request) -> String {
         },
         Request::Put(_) => "put".to_owned(),
         Request::Delete(_) => "delete".to_owned(),
+        Request::Restore(_) => "restore".to_owned(),
         Request::Get(_)
         | Request::Keys(_)
         | Request::Query(_)
@@ -141,7 +142,9 @@ impl AuditEntry {
             Request::Maintenance(request)
                 if matches!(request.action, MaintenanceRequest::Top | MaintenanceRequest::Slow { .. })
         );
-        (right.role == Role::Admin && !is_monitoring).then(|| {
+        // So would a restore, which sends a request for each key.
+        let is_frequent = is_monitoring || matches!(request, Request::Restore(_));
+        (right.role == Role::Admin && !is_frequent).then(|| {
             let mut entry = Box::new(Self::begin(who, describe(request)));
             if let Request::Access(request) = request
                 && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action

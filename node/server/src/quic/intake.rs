@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use quinn::{Connection, ConnectionError, VarInt};
-use quorate_core::message::Principal;
+use quorate_core::message::{Principal, Role};
 use quorate_wire::{Frame, Limit, Response, frame::kind};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -47,6 +47,9 @@ impl Intake {
         mut stream: Frames,
         window: impl Fn() -> usize,
     ) -> Result<(), ReceiveError> {
+        if self.principal.role == Role::Admin && !self.principal.scoped {
+            stream.allow_restore_frame_size();
+        }
         let mut frames = Vec::new();
         let mut granted = 0;
         loop {
@@ -107,7 +110,7 @@ impl Intake {
         let mut read = 0;
         for frame in frames.iter() {
             count += 1;
-            if frame.kind == kind::PUT {
+            if matches!(frame.kind, kind::PUT | kind::RESTORE) {
                 written += frame.body.len();
             }
             if frame.kind != kind::CANCEL

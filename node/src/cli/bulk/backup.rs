@@ -3,12 +3,14 @@
 //! The command reads every key as an ordinary client does. A backup therefore has every write that
 //! was acknowledged before it began, but it is no snapshot of one moment.
 
+mod access;
 mod changes;
 mod encryption;
 mod folder;
 mod manifest;
 mod read;
 mod restore;
+mod selection;
 mod totals;
 mod write;
 
@@ -159,6 +161,13 @@ impl BackupArgs {
         if let Some(earlier) = &earlier {
             for (folder, manifest) in &earlier.layers {
                 read::check(folder, manifest, "make a full backup, without --since")?;
+                if keys.encrypts() && !folder.is_encrypted() {
+                    note(&format!(
+                        "warning: the base backup {} is not encrypted, so all unchanged keys remain \
+                         readable there. To encrypt everything, make a full backup, without --since",
+                        folder.name()
+                    ));
+                }
             }
         }
         read::check(
@@ -315,6 +324,7 @@ async fn copy(
     }
     progress.end().await;
     copied?;
+    manifest.access = access::fetch(client, retry_for).await?;
     manifest.ended = Some(now());
     manifest.finish(&folder)?;
     Ok(manifest)
@@ -373,7 +383,7 @@ impl BucketCopy {
 
     /// Copies the bucket. `manifest` then lists the files that were written, also if a read has failed.
     async fn run(
-        self,
+        mut self,
         client: &Client,
         manifest: &mut Manifest,
         tally: &BulkTally,
@@ -405,6 +415,13 @@ impl BucketCopy {
         let next = manifest.part(&name).and_then(|part| part.next.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let seed = manifest.seed;
+        let base = self
+            .earlier
+            .iter()
+            .find_map(|chain| chain.layers_of(&name).next());
+        if base.is_some_and(|(_, base, _)| base.key_order(&name) != manifest.key_order(&name)) {
+            self.earlier = Arc::new(None);
+        }
         let earlier = self.earlier.clone();
         let (sender, pages) = mpsc::channel(PAGES);
         let before = manifest.clone();
@@ -502,7 +519,7 @@ fn report(
         sum.keys += part.keys;
         sum.siblings += part.siblings;
         sum.bytes += part.bytes;
-        sum.unreadable(part);
+        sum.unreadable(part, |_| true);
     }
     let exit = sum.exit();
     out.answer(sum.json(began), || {
@@ -515,6 +532,10 @@ fn report(
             began.elapsed().as_secs_f64()
         )];
         lines.extend(sum.lines());
+        lines.push(format!(
+            "the backup started at {}, and may lack later writes",
+            manifest.began
+        ));
         let identity = if manifest.recipients.is_empty() {
             ""
         } else {
@@ -543,7 +564,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
             }
         }
         sum.take(damage.into_inner());
-        sum.unreadable(part);
+        sum.unreadable(part, |_| true);
     }
     let exit = sum.exit();
     out.answer(sum.json(began), || {
@@ -580,6 +601,16 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
                 .iter()
                 .map(|key| format!("encrypted to {key}")),
         );
+        lines.push(manifest.access.as_ref().map_or_else(
+            || "no access rules".to_owned(),
+            |rules| {
+                format!(
+                    "{} grants, {} revocations",
+                    rules.grants.len(),
+                    access::revoked(rules).count()
+                )
+            },
+        ));
         let columns = [
             Left("BUCKET"),
             Left("MODE"),

@@ -70,8 +70,7 @@ const LINES_AT_ONCE: usize = 512;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
-const RESUME: &str = "import the same lines again. Until the import completes, some keys may have \
-    only some of their siblings";
+const RESUME: &str = "import the same lines again";
 
 /// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
 ///

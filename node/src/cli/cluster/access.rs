@@ -166,6 +166,21 @@ async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option
     }))
 }
 
+/// Returns a warning unless the cluster has seen this id. It keeps no list of the credentials that exist.
+async fn check_id(client: &Client, id: CredentialId) -> Option<String> {
+    let is_known = matches!(
+        timeout(LOOKUP_TIMEOUT, client.admin().access()).await,
+        Ok(Ok(access)) if access.rules.revoked_credentials.contains(&id)
+            || access.in_use.iter().any(|used| used.id == id)
+    );
+    (!is_known).then(|| {
+        format!(
+            "no connection with the id {id} was found, so it is unknown whether this credential exists. If \
+             the id is mistyped, the intended credential still works; compare it with `access list`"
+        )
+    })
+}
+
 /// Returns a warning if the cluster has no revocation of `subject` to undo.
 async fn check_revoked(client: &Client, subject: &Subject) -> Option<String> {
     let access = timeout(LOOKUP_TIMEOUT, client.admin().access()).await;
@@ -226,6 +241,10 @@ impl AccessCommand {
         } = &change
         {
             Box::pin(check_name(client, name, *even_own)).await?
+        } else if let Self::Revoke { subject, .. } = self
+            && let Some(id) = subject.id
+        {
+            Box::pin(check_id(client, id)).await
         } else if let AccessChange::Reinstate(subject) = &change {
             Box::pin(check_revoked(client, subject)).await
         } else {

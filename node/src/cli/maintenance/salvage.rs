@@ -12,22 +12,23 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Client, OpId, tools};
+use quorate_client::{Client, Context, OpId, tools};
+use quorate_core::model::json::conflict_layers;
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
     text::{rfc3339, show_value, size},
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name, QuarantinePage,
-    QuarantineReason, QuarantineRow, Version,
+    BucketInfo, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
+    QuarantinePage, QuarantineReason, QuarantineRow, Version,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::cli::{
-    bulk::record::{amount, conflict_layers},
+    bulk::record::{BulkRecord, amount, restore_request},
     failure::Failure,
     terminal::{
         input::Encoding,
@@ -324,14 +325,14 @@ async fn put(
 ) -> Result<(), ErrorBody> {
     let seed = [&row.id[..], version.dot.as_bytes()].concat();
     let op_id = OpId::from_hash(xxh3_128(&seed).to_be_bytes());
-    let mode = client
+    let info = client
         .admin()
         .bucket(bucket(row))
         .await
-        .map_err(tools::body)?
-        .mode;
+        .map_err(tools::body)?;
+    let mode = info.mode;
     let put = match mode {
-        Mode::Document => return put_document(client, row, version).await,
+        Mode::Document => return put_document(client, &info, row, version).await,
         Mode::Counter => client
             .bucket(bucket(row))
             .increment(&row.key, amount(value)?),
@@ -354,6 +355,7 @@ async fn put(
 /// Adds the values of a quarantined document to the present one, and replaces none. A repeat is safe.
 async fn put_document(
     client: &Client,
+    info: &BucketInfo,
     row: &QuarantineRow,
     version: &Version,
 ) -> Result<(), ErrorBody> {
@@ -362,6 +364,17 @@ async fn put_document(
     let present = tools::get(client.get(bucket(row), &row.key).sort(&row.sort))
         .await
         .map_err(tools::body)?;
+    let record = BulkRecord::new(
+        Name::new(row.key.clone(), row.sort.clone()),
+        vec![version.clone()],
+    );
+    if present.siblings.is_empty()
+        && record.is_outgrown_document(info)
+        && let Ok(restore) = restore_request(client, info, &record, None)
+    {
+        let restore = restore.context(&present.context.map(Context::from_bytes));
+        return tools::write(restore).await.map(drop).map_err(tools::body);
+    }
     // A present document keeps its expiry. With the earliest dates, its values are still those shown.
     let (expires_at_ms, mut at_ms) = match present.siblings.first() {
         Some(present) => (present.expires_at_ms, documents.len() as u64),

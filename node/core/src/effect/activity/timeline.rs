@@ -72,7 +72,7 @@ impl Summary {
         };
         Some(match request {
             Request::Get(get) => Self::new("get", &get.bucket, &get.key, who),
-            Request::Put(write) => Self {
+            Request::Put(write) | Request::Restore(write) => Self {
                 value_bytes: write.value.as_ref().map_or(0, Bytes::len),
                 ..Self::new("put", &write.bucket, &write.key, who)
             },

@@ -21,6 +21,7 @@ pub mod counter;
 pub mod document;
 mod interface;
 pub(crate) mod lww;
+pub mod restore;
 pub(crate) mod set;
 pub(crate) mod siblings;
 pub mod strong;
@@ -58,6 +59,7 @@ impl Effect {
             Self::Overwrite => lww::OVERWRITE,
             Self::Increment(_) => counter::INCREMENT,
             Self::EditDocument(edit) => document::write_rules(edit),
+            Self::Restore => restore::RESTORE,
         }
     }
 }

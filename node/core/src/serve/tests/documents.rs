@@ -1,5 +1,6 @@
 //! Documents: the read before a patch, and what the answers carry.
 
+use quorate_ring::ClusterVersion;
 use quorate_wire::Update;
 
 use super::*;
@@ -59,4 +60,45 @@ fn the_answer_to_a_patch_has_the_document_its_conflicts_and_the_number_of_new_fi
     );
     assert_eq!(reply.siblings[0].conflicts["/a"], ["1"]);
     assert_eq!(reply.number, Some(2));
+}
+
+#[test]
+fn no_flags_raise_the_limits_except_for_the_restore_of_0_3_0_before_finalizing() {
+    let fields: Vec<_> = (0..1_025).map(|n| format!(r#""{n}":0"#)).collect();
+    for (version, issued_ms, is_accepted) in [
+        (ClusterVersion::V1, 1, true),
+        (ClusterVersion::V1, 0, false),
+        (ClusterVersion::V2, 1, false),
+    ] {
+        let mut fixture = with_bucket("document");
+        let mut config = fixture.config();
+        config.version = version;
+        fixture.node.shared.cluster.config = config.into();
+        let put = write(&mut fixture, "", |write| {
+            write.update = Update::Set;
+            write.value = Some(format!("{{{}}}", fields.join(",")).into());
+            write.blind = true;
+            write.retry = true;
+            write.issued_ms = issued_ms;
+        });
+        agree_on_gets(&mut fixture);
+        assert_eq!(
+            matches!(fixture.reply(put), Some(Response::Written(_))),
+            is_accepted
+        );
+
+        // The CLI relies on these codes to find out whether it can restore.
+        let restore = fixture.ask(Request::Restore(WriteRequest {
+            key: "probe".into(),
+            value: Some("".into()),
+            restore: Some(Box::default()),
+            ..WriteRequest::default()
+        }));
+        let code = if version == ClusterVersion::V1 {
+            "invalid_argument"
+        } else {
+            "unknown_bucket"
+        };
+        assert_eq!(fixture.code(restore), code);
+    }
 }

@@ -131,6 +131,10 @@ impl Folder {
         format!("{file}{}", self.suffix)
     }
 
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.suffix == ENCRYPTED
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.name
     }

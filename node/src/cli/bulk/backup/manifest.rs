@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_ring::Token;
-use quorate_wire::{BucketInfo, ErrorCode, Name};
+use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
 use super::folder::{FINISHED, Folder, UNFINISHED};
@@ -52,6 +52,10 @@ pub(super) struct Manifest {
     /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
     pub(super) chosen: Vec<String>,
     pub(super) buckets: Vec<BucketBackup>,
+    /// The grants and revocations when the backup ended. Absent up to release 0.3.0, and if the backup was
+    /// taken without the role `admin`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) access: Option<AccessRules>,
 }
 
 /// The reference from an incremental backup to its base, the earlier backup that it builds on.
@@ -254,6 +258,10 @@ impl Manifest {
         check_names(manifest.chosen.iter())?;
         check_names(names)?;
         check_names(files.clone().map(|pair| &pair.name))?;
+        if let Some(rules) = &manifest.access {
+            check_names(rules.grants.keys())?;
+            check_names(rules.revoked_users.iter())?;
+        }
         let shown = [&manifest.cluster, &manifest.began]
             .into_iter()
             .chain(&manifest.ended)
@@ -323,10 +331,18 @@ impl Manifest {
         parts.find(|part| part.settings.name == bucket)
     }
 
+    /// Returns what determines the order of a bucket's keys: the seed, and whether the bucket is sorted.
+    pub(super) fn key_order(&self, bucket: &str) -> (u32, bool) {
+        (
+            self.seed,
+            self.part(bucket).is_some_and(|part| part.settings.sorted),
+        )
+    }
+
     pub(super) fn position(&self, bucket: &str, name: Name) -> KeyPosition {
-        let is_sorted = self.part(bucket).is_some_and(|part| part.settings.sorted);
+        let (seed, is_sorted) = self.key_order(bucket);
         let length = if is_sorted { name.key.len() } else { 0 };
-        ((Token::of(self.seed, bucket, &name.key), length), name)
+        ((Token::of(seed, bucket, &name.key), length), name)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeSet, HashMap},
-    io::{BufRead as _, BufReader, Cursor, Read},
+    io::{self, BufRead as _, BufReader, Cursor, Read},
     iter::{self, Peekable},
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +16,6 @@ use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
 use quorate_wire::{
     ErrorCode, Name,
-    frame::VALUE_BYTES_MAX,
     name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
 };
 use serde::{Deserialize, Serialize};
@@ -25,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
-    manifest::{FilePair, KeyPosition, Manifest},
+    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, decode_name},
 };
 use crate::cli::{
     bulk::record::{self, BulkRecord, Outline, RECORD_LINE_BYTES_MAX},
@@ -39,10 +38,8 @@ const RECORD_FILE_BYTES_MAX: u64 = 2 << 30;
 const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
 /// More than the lines of a block without its last one, and more than the block's line in the index.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// More than one sibling in a line. JSON may escape one byte as six.
-const SIBLING_BYTES_MAX: usize = 7 * VALUE_BYTES_MAX;
-/// How a sibling begins. No string of JSON contains this.
-const SIBLING_START: &[u8] = b"{\"value";
+/// How the line of a record begins.
+const RECORD_START: &[u8] = b"{\"key";
 
 /// The options of every command that reads a backup.
 #[derive(Debug, clap::Args)]
@@ -165,13 +162,29 @@ impl BackupChain {
         &self.layers[0].1
     }
 
+    /// Returns the backups of a bucket, the newest first, back to the last change in the order of its keys.
+    /// Files in different orders cannot be merged, so the backup after such a change has all keys.
+    pub(super) fn layers_of<'a>(
+        &'a self,
+        bucket: &'a str,
+    ) -> impl Iterator<Item = (&'a Folder, &'a Manifest, &'a BucketBackup)> {
+        let mut newest = None;
+        self.layers
+            .iter()
+            .filter_map(move |(folder, manifest)| Some((folder, manifest, manifest.part(bucket)?)))
+            .take_while(move |(_, manifest, _)| {
+                let order = manifest.key_order(bucket);
+                *newest.get_or_insert(order) == order
+            })
+    }
+
     /// Returns the newest index entry of each key of a bucket, sorted by ring token and key.
     pub(super) fn known<'a>(
         &'a self,
         bucket: &'a str,
     ) -> impl Iterator<Item = (KeyPosition, KeySummary)> {
-        let layers = self.layers.iter().map(|(folder, manifest)| {
-            let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
+        let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
+            let files = &part.files;
             let blocks = files
                 .iter()
                 .filter_map(move |pair| index_file(folder, pair))
@@ -200,14 +213,21 @@ impl BackupChain {
         bucket: &'a str,
         damage: &'a RefCell<BackupDamage>,
     ) -> impl Iterator<Item = (KeyPosition, StoredRecord)> {
-        let layers = self.layers.iter().map(|(folder, manifest)| {
-            let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
+        let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
+            let files = &part.files;
             let records = files
                 .iter()
                 .flat_map(move |pair| read(folder, pair, damage));
             records.map(move |(key, found)| (manifest.position(bucket, key), found))
         });
-        newest(layers.collect())
+        // A base backup may have outdated values of the keys that the cluster could not read.
+        let unreadable = self
+            .newest()
+            .part(bucket)
+            .into_iter()
+            .flat_map(|part| &part.unreadable);
+        let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_name(key)).collect();
+        newest(layers.collect()).filter(move |((_, key), _)| !unreadable.contains(key))
     }
 }
 
@@ -325,22 +345,53 @@ fn read<'a>(
         Some(index) if !is_whole => {
             return Box::new(blocks(index).flat_map(move |block| salvage(&data, block)));
         }
-        Some(_) => {}
+        Some(index) => {
+            let mut records = records_in(data);
+            let keys = blocks(index).flat_map(|(_, keys)| keys);
+            return Box::new(keys.map(move |(key, _)| {
+                let record = records.next().flatten().filter(|record| record.key == key);
+                (
+                    key,
+                    record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
+                )
+            }));
+        }
         None => damage.borrow_mut().files.push(folder.at(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
     damage.borrow_mut().unnamed += pair.records;
-    let lines = lines(
+    let records = records_in(intact_blocks(&data));
+    Box::new(
+        (0..pair.records)
+            .zip(records)
+            .filter_map(move |(_, record)| {
+                let record = record.filter(|record| fits(&record.key))?;
+                damage.borrow_mut().unnamed -= 1;
+                Some((record.key.clone(), StoredRecord::Intact(record)))
+            }),
+    )
+}
+
+/// Returns the record in each line of a compressed file, or `None` for an invalid line.
+fn records_in(data: Bytes) -> impl Iterator<Item = Option<BulkRecord>> {
+    lines(
         MultiGzDecoder::new(Cursor::new(data)),
         RECORD_LINE_BYTES_MAX,
-    );
-    Box::new((0..pair.records).zip(lines).filter_map(move |(_, line)| {
-        let record = BulkRecord::parse(&line)
-            .ok()
-            .filter(|record| fits(&record.key))?;
-        damage.borrow_mut().unnamed -= 1;
-        Some((record.key.clone(), StoredRecord::Intact(record)))
-    }))
+    )
+    .map(|line| BulkRecord::parse(&line).ok())
+}
+
+/// Returns a compressed file up to the first block whose checksum is wrong.
+fn intact_blocks(data: &Bytes) -> Bytes {
+    let mut rest = &data[..];
+    while !rest.is_empty() {
+        let mut block = GzDecoder::new(rest);
+        if io::copy(&mut block, &mut io::sink()).is_err() {
+            break;
+        }
+        rest = block.into_inner();
+    }
+    data.slice(..data.len() - rest.len())
 }
 
 /// Reads one block of a damaged file.
@@ -377,44 +428,44 @@ fn fits(name: &Name) -> bool {
     name.key.len() <= KEY_BYTES_MAX && name.sort.len() <= SORT_BYTES_MAX
 }
 
-/// Returns lines with their newline. Ends at an error, and at a line that goes on beyond `bytes_max`.
+/// Returns lines with their newline, up to an error. A line is returned empty if it exceeds `bytes_max`, or
+/// if it is long and not a record.
 fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
     let mut text = BufReader::new(text);
-    let step = bytes_max.min(SIBLING_BYTES_MAX);
     iter::from_fn(move || {
         let mut line = Vec::new();
         loop {
-            let start = line.len();
-            text.by_ref()
-                .take(step as u64)
-                .read_until(b'\n', &mut line)
-                .ok()?;
+            let mut step = text.by_ref().take(BLOCK_BYTES_MAX as u64);
+            step.read_until(b'\n', &mut line)
+                .ok()
+                .filter(|bytes| *bytes > 0)?;
             if line.ends_with(b"\n") {
                 return Some(line);
             }
-            // Only further siblings make a record this long.
-            let mut windows = line[start..].windows(SIBLING_START.len());
-            if line.len() >= bytes_max || !windows.any(|bytes| bytes == SIBLING_START) {
-                return None;
+            if line.len() >= bytes_max
+                || !line.starts_with(RECORD_START)
+                || line.try_reserve(BLOCK_BYTES_MAX).is_err()
+            {
+                return text.skip_until(b'\n').ok().map(|_| Vec::new());
             }
-            line.try_reserve(step).ok()?;
         }
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
     #[test]
-    fn an_endless_line_is_given_up_and_one_with_many_siblings_is_read() {
-        let endless = b"first\n".chain(io::repeat(b'x'));
-        assert_eq!(lines(endless, usize::MAX).count(), 1);
-        let sibling = [SIBLING_START, &vec![b'x'; 6 * VALUE_BYTES_MAX]].concat();
-        let long = [&sibling.repeat(3)[..], b"\n"].concat();
-        assert_eq!(lines(&long[..], RECORD_LINE_BYTES_MAX).count(), 1);
-        assert_eq!(lines(&long[..], sibling.len()).count(), 0);
+    fn a_line_that_is_too_long_costs_no_other_line() {
+        let long = [&vec![b'x'; 3 * BLOCK_BYTES_MAX][..], b"\n"].concat();
+        let text = [&long[..], RECORD_START, &long[..], b"last\n"].concat();
+        let kept = |bytes_max| -> Vec<bool> {
+            lines(&text[..], bytes_max)
+                .map(|line| !line.is_empty())
+                .collect()
+        };
+        assert_eq!(kept(RECORD_LINE_BYTES_MAX), [false, true, true]);
+        assert_eq!(kept(2 * BLOCK_BYTES_MAX), [false, false, true]);
     }
 }

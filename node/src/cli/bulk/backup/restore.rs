@@ -3,6 +3,8 @@
 //! A repeated restore compares every key with the cluster again, because clients may have changed the
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
+mod settings;
+
 use std::{
     cell::RefCell,
     path::PathBuf,
@@ -12,19 +14,19 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, tools};
-use quorate_core::{
-    cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name},
-    model::quorum::QuorumSettings,
-};
-use quorate_ring::Ring;
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use quorate_server::view::{self, data::BucketKeyView};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name, VersionBound};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name, Restore};
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use self::settings::{Replicas, create, floor_above, options, raise};
 use super::{
-    manifest::BucketBackup,
+    access::{self, AccessPlan, AccessScope},
+    cluster,
+    manifest::{BucketBackup, Manifest},
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
+    selection::SelectionArgs,
     totals::{BackupTotals, NAMES_MAX},
 };
 use crate::cli::{
@@ -32,10 +34,8 @@ use crate::cli::{
         batcher::{Batchers, KEYS_IN_PROGRESS},
         checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
-        record::{
-            BulkRecord, ConflictPolicy, RecordResult, RecordWriter, RestoreStart, check_limits,
-            still_exists,
-        },
+        record::{BulkRecord, Purpose, RecordResult, RecordWriter, RestoreStart, still_exists},
+        retry::Attempts,
         tally::BulkTally,
     },
     failure::Failure,
@@ -49,17 +49,18 @@ use crate::cli::{
 const BYTES: u64 = 64 << 20;
 /// The maximum number of keys that are listed because they could not be written.
 const FAILURES_SHOWN: usize = 10;
-/// For how many epochs after its backup a restore allows. Each may have raised versions by 2^32.
-const LATER_EPOCHS: u64 = 256;
 
 /// Bring the buckets of a backup into this cluster.
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are command-line flags")]
 pub(crate) struct RestoreArgs {
     /// The directory or object store URL of the backup.
     target: PathBuf,
     /// Restore only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
+    #[command(flatten)]
+    keys: SelectionArgs,
     /// Restore a single bucket under a different name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
@@ -70,6 +71,10 @@ pub(crate) struct RestoreArgs {
     /// during the restore. Keys that are not in the backup are kept.
     #[arg(long)]
     replace: bool,
+    /// Give the users in the backup their grants from the backup, even in a cluster that is in use.
+    /// Revoked users stay revoked.
+    #[arg(long)]
+    grants: bool,
     /// Report what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -88,6 +93,8 @@ struct RestoreCounts {
     failures: usize,
     /// The first [`NAMES_MAX`] failures.
     failed: Vec<(Name, Failure)>,
+    /// The selected keys, or the prefix, that the backup lacks.
+    missing: Vec<Name>,
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
@@ -98,6 +105,7 @@ struct Destination<'a> {
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
     name: &'a str,
+    keys: &'a SelectionArgs,
 }
 
 impl RestoreArgs {
@@ -123,11 +131,21 @@ impl RestoreArgs {
         } else {
             None
         };
+        let mut access = Box::pin(self.plan_access(client, chain.newest(), retry_for)).await?;
+        if !self.dry_run {
+            Box::pin(check_allowed(client, retry_for)).await?;
+            // Revoked credentials must never see the restored data.
+            Box::pin(access.apply(client, retry_for)).await?;
+        }
+        for warning in &access.warnings {
+            note(&format!("warning: {warning}"));
+        }
         let tally = Arc::new(BulkTally::default());
         let keys: u64 = goals.iter().map(|goal| goal.part.keys).sum();
         let progress = ProgressTask::start(tally.clone(), "keys", {
             let tally = tally.clone();
-            move || Some((tally.done_count(), keys))
+            let is_whole = !self.keys.is_partial();
+            move || is_whole.then(|| (tally.done_count(), keys))
         });
         let mut sum = BackupTotals::default();
         let mut rows = Vec::new();
@@ -137,10 +155,12 @@ impl RestoreArgs {
             let input = self.input_name(&chain, goal.part);
             let restoring = async {
                 let apply = self.apply(client, retry_for, start, goal).await?;
-                let checkpoint = Arc::new(match apply.as_ref().filter(|_| !self.dry_run) {
-                    Some(apply) => Checkpoint::open(client, &apply.bucket, Some(&input)).await,
-                    None => Checkpoint::default(),
-                });
+                let checkpoint = Arc::new(
+                    match apply.as_ref().filter(|_| self.writes_whole_buckets()) {
+                        Some(apply) => Checkpoint::open(client, &apply.bucket, Some(&input)).await,
+                        None => Checkpoint::default(),
+                    },
+                );
                 checkpoints.push(checkpoint.clone());
                 Self::restore(&chain, goal, apply, start, &checkpoint, &tally, &mut sum).await
             };
@@ -160,7 +180,71 @@ impl RestoreArgs {
         progress.end().await;
         ended?;
         Checkpoint::finish(checkpoints.iter().map(Arc::as_ref));
-        self.report(&sum, &rows, began, out)
+        self.report(&sum, &rows, &access, began, out)
+    }
+
+    const fn writes_whole_buckets(&self) -> bool {
+        !self.dry_run && !self.keys.is_partial()
+    }
+
+    /// Decides which grants and revocations of the backup to apply.
+    async fn plan_access(
+        &self,
+        client: &Client,
+        manifest: &Manifest,
+        retry_for: Option<Duration>,
+    ) -> Result<AccessPlan, Failure> {
+        let mut plan = AccessPlan::default();
+        let Some(saved) = &manifest.access else {
+            plan.warnings.push(
+                "this backup holds no access rules. In a new cluster, repeat all grants and revocations \
+                 before admitting clients".to_owned(),
+            );
+            return Ok(plan);
+        };
+        let Some(current) = access::fetch(client, retry_for).await? else {
+            return Ok(plan);
+        };
+        // A cluster has no incarnation before the first change of its configuration.
+        let incarnation = |bucket: &BucketInfo| {
+            bucket
+                .version_bound
+                .map(|bound| bound.incarnation)
+                .filter(|id| *id != 0)
+        };
+        let here = incarnation(&client.admin().bucket(DEFAULT_BUCKET).await?);
+        let is_original = here.is_some()
+            && manifest
+                .buckets
+                .iter()
+                .any(|part| incarnation(&part.settings) == here);
+        let is_refounded = !is_original && manifest.cluster == cluster(client);
+        let is_whole = self.bucket.is_empty() && self.name.is_none();
+        let mut is_new = is_whole && !is_original && !saved.grants.is_empty();
+        for BucketInfo { name, .. } in client.admin().buckets().await? {
+            // An operator may have tried the successor of a lost cluster with a bucket of another name.
+            if is_new && (!is_refounded || manifest.part(&name).is_some()) {
+                is_new = !has_keys(client, &name).await?;
+            }
+        }
+        let scope = if self.grants {
+            AccessScope::Everything
+        } else if is_new {
+            AccessScope::NewCluster
+        } else if is_whole || is_refounded {
+            AccessScope::Revocations
+        } else {
+            AccessScope::Nothing
+        };
+        plan = AccessPlan::new(saved, &current, scope);
+        if !is_original {
+            plan.warnings.push(format!(
+                "if this cluster replaces a lost one, repeat all revocations made after {} with \
+                 `quorate access revoke`",
+                manifest.ended.as_ref().unwrap_or(&manifest.began)
+            ));
+        }
+        Ok(plan)
     }
 
     /// Names what this command writes of a bucket, for its checkpoint.
@@ -176,20 +260,10 @@ impl RestoreArgs {
         )
     }
 
-    /// Returns advice on how to finish an incomplete restore.
-    fn resume(&self) -> String {
-        let option = if self.replace { "--replace" } else { "--merge" };
-        format!(
-            "repeat the restore with {option}. Until it completes, some keys may have only some \
-             of their siblings"
-        )
-    }
-
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
     async fn stuck(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
-        let advice = "repeat this command. Until it completes, some keys may have only some of \
-            their siblings";
+        let advice = "repeat this command";
         let mut failure = stuck_on_full_disks(client, tally, advice).await;
         let done = tally.done_count();
         failure.message =
@@ -214,9 +288,10 @@ impl RestoreArgs {
             self.bucket.is_empty() || self.bucket.contains(&part.settings.name)
         };
         let parts: Vec<&BucketBackup> = parts.iter().filter(wanted).collect();
-        if self.name.is_some() && parts.len() != 1 {
+        if (self.name.is_some() || self.keys.is_partial()) && parts.len() != 1 {
             let message = format!(
-                "--as requires exactly one bucket, but {} are selected; choose one with --bucket",
+                "--as, --key and --prefix require exactly one bucket, but {} are selected; choose one \
+                 with --bucket",
                 parts.len()
             );
             return Err(Failure::usage(message));
@@ -253,6 +328,7 @@ impl RestoreArgs {
                 part,
                 bucket,
                 name,
+                keys: &self.keys,
             });
         }
         Ok(goals)
@@ -280,15 +356,13 @@ impl RestoreArgs {
                  restore it under another name"
             )));
         }
-        if self.merge || self.replace {
+        if self.merge || self.replace || self.keys.is_partial() {
             return Ok(());
         }
         if Checkpoint::is_interrupted(client, bucket, &self.input_name(chain, part)).await {
             return Ok(());
         }
-        let mut keys = client.bucket(name.as_str()).keys().limit(1).stream();
-        if let Some(key) = keys.next().await {
-            key?;
+        if has_keys(client, name).await? {
             if self.dry_run {
                 note(&format!(
                     "bucket {name} already has keys, so the restore needs --merge or --replace"
@@ -318,7 +392,7 @@ impl RestoreArgs {
         goal: &Destination<'_>,
     ) -> Result<Option<Arc<RecordWriter>>, Failure> {
         let settings = &goal.part.settings;
-        let is_plain = !(self.merge || self.replace || self.dry_run);
+        let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         let version_floor = match began.filter(|_| settings.mode == Mode::Strong && !self.dry_run) {
             Some(began) => {
@@ -367,23 +441,24 @@ impl RestoreArgs {
             .indexes
             .iter()
             .filter(is_missing)
-            .filter(|_| !self.dry_run)
+            .filter(|_| self.writes_whole_buckets() || goal.bucket.is_none())
         {
             client
                 .admin()
                 .create_index(goal.name, &index.name, &index.pointer, index.kind)
                 .await?;
         }
-        let policy = if self.replace {
-            ConflictPolicy::Replace
+        let purpose = if self.replace {
+            Purpose::Replace
         } else {
-            ConflictPolicy::Keep
+            Purpose::Merge
         };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
             batchers: Batchers::start(&bucket),
             bucket,
-            policy,
+            purpose,
+            reads_first: false.into(),
             began,
             dry_run: self.dry_run,
             retry_for,
@@ -401,11 +476,7 @@ impl RestoreArgs {
     ) -> Result<RestoreCounts, Failure> {
         let mut counts = RestoreCounts::default();
         let settings = &goal.part.settings;
-        // The bucket as it would be created. A dry run creates none, so it checks the records against this.
-        let planned = BucketInfo {
-            name: goal.name.to_owned(),
-            ..settings.clone()
-        };
+        let mut selection = goal.keys.selection();
         let damage = RefCell::new(BackupDamage::default());
         let mut writes = JoinSet::new();
         let mut bytes = 0;
@@ -414,6 +485,9 @@ impl RestoreArgs {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
+                StoredRecord::Intact(_) | StoredRecord::Damaged if !selection.takes(&key) => {
+                    continue;
+                }
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
                     sum.count_damaged(&settings.name, key);
@@ -424,7 +498,7 @@ impl RestoreArgs {
                 let outcome = if start.is_some_and(|start| record.has_expired(start.now_ms())) {
                     Ok(RecordResult::Expired)
                 } else {
-                    check_limits(&planned, &record).map(|()| RecordResult::Added)
+                    Ok(RecordResult::Added)
                 };
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
@@ -454,7 +528,8 @@ impl RestoreArgs {
             still_exists(&apply.client, &apply.bucket).await?;
         }
         sum.take(damage.into_inner());
-        sum.unreadable(goal.part);
+        sum.unreadable(goal.part, |key| selection.takes(key));
+        counts.missing = selection.missing();
         Ok(counts)
     }
 
@@ -462,18 +537,21 @@ impl RestoreArgs {
         &self,
         sum: &BackupTotals,
         rows: &[(&str, RestoreCounts)],
+        access: &AccessPlan,
         began: Instant,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let failed: usize = rows.iter().map(|(_, counts)| counts.failures).sum();
-        let exit = sum.exit() | u8::from(failed != 0);
+        let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
+        let exit = sum.exit() | u8::from(failed != 0 || is_missing);
         let mut json = sum.json(began);
+        json["access"] = json!(access);
         json["dry_run"] = json!(self.dry_run);
         let buckets = rows.iter().map(|(name, counts)| counts.json(name));
         json["buckets"] = buckets.collect();
         out.answer(json, || {
             let would = if self.dry_run { "would be " } else { "" };
-            let mut lines = Vec::new();
+            let mut lines = access.lines(would);
             for (name, counts) in rows {
                 lines.push(format!(
                     "{name}: {} keys {would}added, {} {would}replaced, {} already as in the backup, \
@@ -486,6 +564,9 @@ impl RestoreArgs {
                         counts.expired
                     ));
                 }
+                lines.extend(counts.missing.iter().map(|key| {
+                    format!("not in the backup, and left unchanged: {name} {}", show_name(key))
+                }));
                 let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
                     format!("not restored: {name} {}: {failure}", show_name(key))
@@ -496,17 +577,49 @@ impl RestoreArgs {
                 }
             }
             if failed != 0 && !self.dry_run {
-                lines.push(format!("Fix the errors above, then {}", self.resume()));
+                let option = if self.replace { "--replace" } else { "--merge" };
+                lines.push(format!("Fix the errors above, then repeat the restore with {option}"));
             }
             lines.extend(sum.lines());
             if exit == 0 && !self.dry_run {
-                let whole = if self.bucket.is_empty() { "the backup" } else { "the chosen buckets" };
+                let whole = if self.keys.is_partial() {
+                    "the selection"
+                } else if self.bucket.is_empty() {
+                    "the backup"
+                } else {
+                    "the chosen buckets"
+                };
                 lines.push(verdict(rows, whole));
             }
             lines
         })?;
         Ok(exit)
     }
+}
+
+async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
+    let mut keys = client.bucket(bucket).keys().limit(1).stream();
+    Ok(keys.next().await.transpose()?.is_some())
+}
+
+/// Fails if the user's role or the cluster version rules out restore requests. A node checks both before it
+/// looks up the bucket, so a request without a bucket reveals them before anything has been changed.
+async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
+    let tally = BulkTally::default();
+    let mut attempts = Attempts::new(&tally, retry_for);
+    let probe = tools::restore(client.put("", "probe", ""), Restore::default());
+    while let Err(error) = tools::write(probe.clone()).await
+        && error.code() != ErrorCode::UnknownBucket
+    {
+        if error.code() == ErrorCode::InvalidArgument {
+            return Err(Failure::usage(
+                "the cluster does not accept restore requests yet; nothing was restored. Upgrade all nodes \
+                 and run `quorate cluster finalize`, or restore with the CLI of release 0.3.0",
+            ));
+        }
+        attempts.again(error.into()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the summary line that a restore without failures prints last. `whole` names what it has read.
@@ -547,7 +660,11 @@ impl RestoreCounts {
                 self.expired += 1;
                 return Ok(record.bytes());
             }
-            Err(failure) if failure.code == ErrorCode::Denied => return Err(failure),
+            Err(failure)
+                if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) =>
+            {
+                return Err(failure);
+            }
             Err(failure) => {
                 let bytes = record.bytes();
                 self.failures += 1;
@@ -568,194 +685,14 @@ impl RestoreCounts {
             json["message"] = json!(failure.message);
             json
         });
+        let missing = self
+            .missing
+            .iter()
+            .map(|key| view::json(BucketKeyView::new(name, key)));
         json!({
             "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.same,
             "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
+            "missing": missing.collect::<Vec<_>>(),
         })
-    }
-}
-
-/// The replicas that a restored bucket gets in this cluster.
-struct Replicas {
-    /// The name of its placement, if it gets one.
-    placement: Option<String>,
-    /// The n that follows: the replicas among which its quorums count.
-    n: u8,
-    /// What it gets and why, if this cluster cannot give it what the backup has.
-    instead: Option<String>,
-}
-
-impl Replicas {
-    /// Chooses the backup's n or placement if the ring allows that, and else those of the default bucket.
-    fn choose(backup: &BucketInfo, ring: &Ring, existing: &[BucketInfo]) -> Self {
-        let default = existing.iter().find(|bucket| bucket.name == DEFAULT_BUCKET);
-        let default = default.and_then(BucketInfo::named_placement);
-        let (rule, reason) = match backup.named_placement() {
-            None if !ring.has_several_sites() => {
-                return Self {
-                    placement: None,
-                    n: backup.n,
-                    instead: None,
-                };
-            }
-            None => (default, Some("this cluster has several sites".to_owned())),
-            Some(wanted) => match ring.rules().values().find(|rule| rule.name == wanted.name) {
-                Some(rule) if rule == wanted => (Some(rule), None),
-                Some(rule) => (
-                    Some(rule),
-                    Some(format!("the backup used {}", wanted.counts)),
-                ),
-                None => (
-                    default,
-                    Some(format!(
-                        "this cluster has no placement {} ({})",
-                        wanted.name, wanted.counts
-                    )),
-                ),
-            },
-        };
-        let (n, gets) = rule.map_or_else(
-            || {
-                let n = REPLICAS.min(ring.replicas_limit());
-                (n, format!("n={n}"))
-            },
-            |rule| {
-                let n = if backup.mode == Mode::Strong {
-                    rule.counts.total()
-                } else {
-                    rule.counts.largest()
-                };
-                (n, format!("placement {} ({})", rule.name, rule.counts))
-            },
-        );
-        Self {
-            placement: rule.map(|rule| rule.name.clone()),
-            n,
-            instead: reason.map(|reason| format!("{gets}: {reason}")),
-        }
-    }
-
-    /// Returns the options that create the bucket. Its quorums are scaled as in a change of n.
-    fn options(&self, backup: &BucketInfo) -> BucketOptions {
-        let mut scaled = backup.clone();
-        QuorumSettings::of(backup)
-            .scaled(self.n)
-            .apply_to(&mut scaled);
-        let options = options(&scaled);
-        BucketOptions {
-            n: Some(self.n).filter(|_| self.placement.is_none() && self.instead.is_none()),
-            placement: self.placement.clone(),
-            ..options
-        }
-    }
-}
-
-/// Creates a bucket for the records of the backup.
-async fn create(
-    client: &Client,
-    name: &str,
-    options: BucketOptions,
-) -> Result<BucketInfo, Failure> {
-    client
-        .admin()
-        .create_bucket(name, options.into())
-        .await
-        .map_err(|error| {
-            let mut failure = Failure::from(error);
-            failure.message = format!("bucket {name} cannot be created: {}", failure.message);
-            failure
-        })
-}
-
-/// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
-/// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
-fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
-    let micros = now_ms.saturating_mul(1_000);
-    let lead = match backup.version_bound {
-        // The cluster knows its own epochs. A margin would add up with each restore.
-        Some(then) if then.incarnation == here.incarnation => {
-            return micros.saturating_add(here.lead);
-        }
-        Some(then) => then.lead,
-        None => 0,
-    };
-    // The backup's own floor is the higher one if this cluster's clocks are behind.
-    let known = micros
-        .saturating_add(lead)
-        .max(backup.version_floor.unwrap_or(0));
-    known.saturating_add(LATER_EPOCHS << 32)
-}
-
-/// Raises the version floor of an existing strong bucket: the number above which new versions start.
-async fn raise(
-    client: &Client,
-    name: &str,
-    version_floor: Option<u64>,
-) -> Result<BucketInfo, Failure> {
-    let changes = BucketOptions {
-        version_floor,
-        ..BucketOptions::default()
-    };
-    client
-        .admin()
-        .set_bucket(name, changes.into())
-        .await
-        .map_err(|error| {
-            let mut failure = Failure::from(error);
-            failure.message = format!(
-                "bucket {name} was not restored, because its version numbers could not be \
-                 advanced past those in the backup: {failure}"
-            );
-            failure
-        })
-}
-
-/// Returns the options that create a bucket with these settings. Strong buckets take no quorum or
-/// sibling options.
-fn options(info: &BucketInfo) -> BucketOptions {
-    let common = BucketOptions {
-        n: Some(info.n),
-        mode: Some(info.mode),
-        sorted: Some(info.sorted),
-        feed_ms: Some(info.feed_ms),
-        ttl_ms: Some(info.ttl_ms),
-        value_bytes_max: Some(info.value_bytes_max),
-        version_floor: info.version_floor,
-        ..BucketOptions::default()
-    };
-    if info.mode == Mode::Strong {
-        return common;
-    }
-    BucketOptions {
-        r: Some(info.r),
-        w: Some(info.w),
-        pr: Some(info.pr),
-        pw: Some(info.pw),
-        sloppy: Some(info.sloppy),
-        siblings_warn: Some(info.siblings_warn),
-        siblings_max: Some(info.siblings_max),
-        ..common
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_floor_covers_the_epochs_of_the_backup_and_has_a_margin_only_in_another_cluster() {
-        let bound = |incarnation, epoch: u64| VersionBound {
-            incarnation,
-            lead: epoch << 32,
-        };
-        let backup = BucketInfo {
-            version_bound: Some(bound(1, 1_000)),
-            ..BucketInfo::default()
-        };
-        assert_eq!(floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
-        assert_eq!(
-            floor_above(&backup, bound(1, 5_000), 7),
-            (5_000 << 32) + 7_000
-        );
     }
 }

@@ -53,10 +53,19 @@ impl BackupTotals {
         self.files.extend(damage.files);
     }
 
-    /// Adds the keys that could not be read when the backup was made.
-    pub(super) fn unreadable(&mut self, part: &BucketBackup) {
-        for key in &part.unreadable {
-            self.count_damaged(&part.settings.name, decode_name(key));
+    /// Adds the selected keys that could not be read when the backup was made.
+    pub(super) fn unreadable(
+        &mut self,
+        part: &BucketBackup,
+        is_selected: impl FnMut(&Name) -> bool,
+    ) {
+        for key in part
+            .unreadable
+            .iter()
+            .map(|key| decode_name(key))
+            .filter(is_selected)
+        {
+            self.count_damaged(&part.settings.name, key);
         }
     }
 

@@ -21,7 +21,7 @@ use crate::cli::{
     bulk::{
         batcher::Batchers,
         checkpoint::Checkpoint,
-        record::{BulkRecord, ConflictPolicy, CounterExpiry, RecordResult, RecordWriter},
+        record::{BulkRecord, CounterExpiry, Purpose, RecordResult, RecordWriter},
         retry::Attempts,
         tally::BulkTally,
     },
@@ -99,7 +99,12 @@ impl ImportWorker {
             client: client.clone(),
             batchers: batchers.clone(),
             bucket: bucket.clone(),
-            policy: ConflictPolicy::Replace,
+            purpose: if source == LineSource::Export {
+                Purpose::ImportExport
+            } else {
+                Purpose::Import
+            },
+            reads_first: false.into(),
             began: None,
             dry_run: false,
             retry_for,

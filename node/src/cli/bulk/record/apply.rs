@@ -1,43 +1,48 @@
 //! Writes records into a bucket, so that each key has exactly the values of its record.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant, UNIX_EPOCH},
+};
 
-use bytes::Bytes;
-use quorate_client::{Client, Context, OpId, Put, tools};
-use quorate_core::{cluster::buckets::SIBLINGS_MAX, model::limits::Limits};
+use quorate_client::{Client, Context, Put, tools};
+use quorate_core::model::versions::mode::restore::SKEW_MAX_MS;
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, bulk_load::split_contents_name,
+    BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
     frame::VALUE_BYTES_MAX,
 };
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::line::{BulkRecord, BulkSibling};
+use super::{
+    line::{BulkRecord, BulkSibling},
+    pages::bucket_id,
+};
 use crate::cli::{
     bulk::{batcher::Batchers, retry::Attempts, tally::BulkTally},
     failure::Failure,
 };
 
-/// How many bytes of an operation id hold the [`mark`] that identifies the record being written. 42
-/// bits of the id stay random.
-const MARK_BYTES: usize = 4;
-/// The largest clock error that a restore allows for in the timestamps of concurrent writes, in milliseconds.
-const SKEW_MAX_MS: u64 = 60_000;
+/// The timeout of a request for a key that is larger than any single value.
+const LARGE_KEY_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
 const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
 
-/// What to do if a key already has values that differ from its record.
+/// The command for which records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ConflictPolicy {
-    /// Keep the existing values.
-    Keep,
-    /// Replace them with the record's values.
+pub(crate) enum Purpose {
+    /// A restore that keeps existing values.
+    Merge,
+    /// A restore that replaces existing values.
     Replace,
+    /// An import, which replaces values with ordinary writes, because any writer may run it.
+    Import,
+    /// The import of an export. It sends restore requests for the keys that only merges can produce.
+    ImportExport,
 }
 
 /// The result of writing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordResult {
-    /// The key had none or only some of the record's values. It has all now.
+    /// The key had no value, and now has those of the record.
     Added,
     /// The key had other values. They were replaced.
     Replaced,
@@ -109,18 +114,20 @@ fn elapsed_ms(since: Instant) -> u64 {
 }
 
 /// Writes records into a bucket.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct RecordWriter {
     pub(crate) client: Client,
     pub(crate) batchers: Batchers,
     pub(crate) bucket: BucketInfo,
-    pub(crate) policy: ConflictPolicy,
+    pub(crate) purpose: Purpose,
     /// When the restore began. Values that clients write after this time are never replaced.
     pub(crate) began: Option<RestoreStart>,
     /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
     /// How long the requests for one key are repeated. `None` means without end.
     pub(crate) retry_for: Option<Duration>,
+    /// True if the last key that was read had a record, so that a write without a read would probably fail.
+    pub(crate) reads_first: AtomicBool,
 }
 
 /// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
@@ -143,94 +150,95 @@ macro_rules! send {
     }};
 }
 
-// These modules come after the macro, which they use.
+// This module comes after the macro, which it uses.
 pub(super) mod counter;
-mod document;
 
 impl RecordWriter {
-    /// Writes a record to the bucket. A client's concurrent write is not lost: it stays as a sibling,
-    /// or in a strong bucket causes another read of the key. In a last-write-wins bucket, the client's
-    /// write wins, provided that `began` is set.
+    /// Writes a record to the bucket. A restore reads the key again if a client writes it meanwhile.
     pub(crate) async fn run(
         &self,
         record: &BulkRecord,
         tally: &BulkTally,
     ) -> Result<RecordResult, Failure> {
-        if record.siblings.len() > 1 && self.bucket.mode != Mode::Siblings {
-            return Err(Failure::usage(format!(
-                "the record has {} siblings, but bucket {} stores only one value per key",
-                record.siblings.len(),
-                self.bucket.name
-            )));
-        }
-        if record.has_conflicts() && self.bucket.mode != Mode::Document {
-            return Err(Failure::usage(
-                "the document has conflicts, which only a bucket in document mode can store; the \
-                 key was not changed",
-            ));
-        }
-        let expires = record
+        let mut record = record.clone();
+        if record
             .siblings
             .iter()
-            .any(|value| value.expires_at_ms.is_some());
-        let now_ms = if expires {
-            cluster_time_ms(&self.client, self.retry_for).await?
-        } else {
-            0
-        };
-        if record.has_expired(now_ms) {
-            return Ok(RecordResult::Expired);
+            .any(|value| value.expires_at_ms.is_some())
+        {
+            let now_ms = cluster_time_ms(&self.client, self.retry_for).await?;
+            record.siblings.retain(|value| !value.has_expired(now_ms));
+            if record.siblings.is_empty() {
+                return Ok(RecordResult::Expired);
+            }
         }
+        record.siblings.sort_unstable();
         let mut attempts = Attempts::new(tally, self.retry_for);
-        if let (Mode::Counter, [value]) = (self.bucket.mode, &record.siblings[..]) {
+        if let (Mode::Counter, [value]) = (self.bucket.mode, &record.siblings[..])
+            && !self.uses_restore_request(&record)
+        {
             let expiry = counter::CounterExpiry::At(value.expires_at_ms);
             return self
-                .set_counter(record, &value.value, expiry, &mut attempts)
+                .set_counter(&record, &value.value, expiry, &mut attempts)
                 .await;
         }
-        if let (Mode::Document, [document]) = (self.bucket.mode, &record.siblings[..]) {
-            return self.set_document(record, document, &mut attempts).await;
-        }
-        // Most keys have no value yet, so try `if_absent` first, which saves a read. A backdated
-        // write to a last-write-wins bucket cannot do that: it would lose to a newer tombstone unless
-        // it reads its context.
-        if !self.dry_run
-            && self.dated_ms().is_none()
-            && check_limits(&self.bucket, record).is_ok()
-            && let [first, others @ ..] = &record.siblings[..]
-            && self.begin(record, first, &mut attempts).await?
-        {
-            self.add(record, others, &mut attempts).await?;
-            return Ok(RecordResult::Added);
-        }
+        let mut reads =
+            self.dry_run || record.siblings.is_empty() || self.reads_first.load(Ordering::Relaxed);
         loop {
-            let mut got = self.read(record, &mut attempts).await?;
-            let (mut missing, others) = compare(&got, &record.siblings);
-            missing.retain(|value| !value.has_expired(now_ms));
-            let keeps = self.policy == ConflictPolicy::Keep || self.was_written_meanwhile(&got);
-            let outcome = match (missing.len(), others) {
-                (0, 0) => return Ok(RecordResult::Same),
-                (_, 0) if !keeps || is_unfinished(&got, record) => RecordResult::Added,
-                _ if keeps => return Ok(RecordResult::Kept),
-                _ => RecordResult::Replaced,
+            let (outcome, seen) = if reads {
+                self.compare(&record, self.read(&record, &mut attempts).await?)
+            } else {
+                (RecordResult::Added, None)
             };
-            check_limits(&self.bucket, record)?;
-            if self.dry_run {
+            if self.dry_run || matches!(outcome, RecordResult::Same | RecordResult::Kept) {
                 return Ok(outcome);
             }
-            let has_values = !got.siblings.is_empty();
-            // The old values may be large, and thousands of keys wait for their writes.
-            got.siblings.clear();
-            if others == 0 && has_values {
-                self.add(record, missing, &mut attempts).await?;
+            let Err(failure) = self.write(&record, seen, &mut attempts).await else {
                 return Ok(outcome);
+            };
+            if !matches!(
+                failure.code,
+                ErrorCode::Conflict | ErrorCode::Stale | ErrorCode::TooManySiblings
+            ) {
+                return Err(failure);
             }
-            if self.replace(record, &got, &mut attempts).await? {
-                let others = record.siblings.iter().skip(1);
-                self.add(record, others, &mut attempts).await?;
-                return Ok(outcome);
+            if std::mem::replace(&mut reads, true) {
+                attempts.pause(failure).await?;
             }
         }
+    }
+
+    fn uses_restore_request(&self, record: &BulkRecord) -> bool {
+        match self.purpose {
+            Purpose::Merge | Purpose::Replace => true,
+            Purpose::Import => false,
+            Purpose::ImportExport => {
+                record.siblings.len() > 1
+                    || record.has_conflicts()
+                    || record.is_outgrown_document(&self.bucket)
+            }
+        }
+    }
+
+    /// Decides what to do with a key that was read, and returns the context for its write.
+    fn compare(&self, record: &BulkRecord, got: GetReply) -> (RecordResult, Option<Context>) {
+        let keeps = self.purpose == Purpose::Merge || self.was_written_meanwhile(&got);
+        let held = BulkRecord::new(record.key.clone(), got.siblings);
+        // A strong key has a context even if it is absent.
+        let seen = got
+            .context
+            .filter(|_| !(self.is_strong() && held.siblings.is_empty()));
+        self.reads_first.store(seen.is_some(), Ordering::Relaxed);
+        let outcome = if held == *record {
+            RecordResult::Same
+        } else if held.siblings.is_empty() {
+            RecordResult::Added
+        } else if keeps {
+            RecordResult::Kept
+        } else {
+            RecordResult::Replaced
+        };
+        (outcome, seen.map(Context::from_bytes))
     }
 
     fn was_written_meanwhile(&self, got: &GetReply) -> bool {
@@ -245,50 +253,6 @@ impl RecordWriter {
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))
         })
-    }
-
-    /// Returns the timestamp for writes to a last-write-wins bucket. Conditional writes are not exact
-    /// there, so the restore backdates its writes, and concurrent writes of clients win.
-    fn dated_ms(&self) -> Option<u64> {
-        let began = self.began.filter(|_| self.bucket.mode == Mode::Lww)?;
-        Some(began.ms.saturating_sub(SKEW_MAX_MS))
-    }
-
-    /// Returns a new operation id. If the record has siblings, the id ends with the record's
-    /// [`mark`], by which a later run recognises a partly written record.
-    fn op_id(&self, record: &BulkRecord) -> OpId {
-        let id = self.client.op_id();
-        if record.siblings.len() < 2 {
-            return id;
-        }
-        let random = xxh3_128(id.as_bytes()).to_be_bytes();
-        let mut bytes = *OpId::from_parts(tools::time_ms(&self.client), random).as_bytes();
-        bytes[16 - MARK_BYTES..].copy_from_slice(&mark(record));
-        OpId::from_bytes(bytes)
-    }
-
-    fn put(&self, record: &BulkRecord, sibling: &BulkSibling) -> Put {
-        let bucket = self.bucket.name.as_str();
-        let put = self
-            .client
-            .put(bucket, &record.key.key, sibling.value.clone())
-            .content_type(sibling.content_type.clone())
-            .sort(&record.key.sort);
-        // Disable the sloppy quorum, because a fallback node does not know which values the key's
-        // replicas have.
-        let put = if self.is_strong() {
-            put
-        } else {
-            put.sloppy(false)
-        };
-        let put = match self.dated_ms() {
-            Some(at) => tools::dated(put, at),
-            None => put,
-        };
-        match sibling.expires_at_ms {
-            Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
-            None => put.never_expires(),
-        }
     }
 
     fn is_strong(&self) -> bool {
@@ -310,6 +274,11 @@ impl RecordWriter {
             } else {
                 get.pr(self.bucket.r)
             };
+            let get = if is_large(record) {
+                get.timeout(LARGE_KEY_TIMEOUT)
+            } else {
+                get
+            };
             match self.batchers.gets.send(get).await {
                 Ok(got) => return Ok(got),
                 Err(failure) => attempts.again(failure).await?,
@@ -317,78 +286,92 @@ impl RecordWriter {
         }
     }
 
-    /// Writes a value if the key has none. Returns false if it has one.
-    async fn begin(
+    /// Replaces the values that were `seen` with those of the record. Without a context, the key must be new.
+    async fn write(
         &self,
         record: &BulkRecord,
-        sibling: &BulkSibling,
-        attempts: &mut Attempts<'_>,
-    ) -> Result<bool, Failure> {
-        let written = send!(
-            self.batchers.puts,
-            self.op_id(record),
-            attempts,
-            self.put(record, sibling).if_absent()
-        );
-        match written {
-            // `TooManySiblings` proves that the key has values, so treat it as a failed `if_absent`.
-            Err(failure) if failure.code == ErrorCode::TooManySiblings => Ok(false),
-            written => settled(written),
-        }
-    }
-
-    /// Replaces the versions in `got` with the record's first value, or deletes them if the record
-    /// has none. Returns false if a concurrent write has changed a strong key.
-    async fn replace(
-        &self,
-        record: &BulkRecord,
-        got: &GetReply,
-        attempts: &mut Attempts<'_>,
-    ) -> Result<bool, Failure> {
-        macro_rules! after {
-            ($write:expr) => {{
-                let write = $write;
-                match (&got.context, got.version) {
-                    (_, Some(version)) => write.if_version(version),
-                    (context, None) => write.context(&context.clone().map(Context::from_bytes)),
-                }
-            }};
-        }
-        let bucket = self.bucket.name.as_str();
-        let key = &record.key;
-        settled(match record.siblings.first() {
-            Some(first) => send!(
-                self.batchers.puts,
-                self.op_id(record),
-                attempts,
-                after!(self.put(record, first))
-            ),
-            None => send!(
-                self.batchers.deletes,
-                self.op_id(record),
-                attempts,
-                after!(self.client.delete(bucket, &key.key).sort(&key.sort))
-            ),
-        })
-    }
-
-    /// Writes further values of a record as siblings of the key's current values.
-    async fn add<'a>(
-        &self,
-        record: &BulkRecord,
-        siblings: impl IntoIterator<Item = &'a BulkSibling>,
+        seen: Option<Context>,
         attempts: &mut Attempts<'_>,
     ) -> Result<(), Failure> {
-        for sibling in siblings {
-            send!(
-                self.batchers.puts,
-                self.op_id(record),
+        let Self { client, bucket, .. } = self;
+        let Some(first) = record.siblings.first() else {
+            let delete = client
+                .delete(bucket.name.as_str(), &record.key.key)
+                .sort(&record.key.sort)
+                .context(&seen);
+            return send!(
+                self.batchers.deletes,
+                client.op_id(),
                 attempts,
-                self.put(record, sibling)
-            )?;
+                delete.clone()
+            );
+        };
+        let restores = self.uses_restore_request(record);
+        let mut put = if restores {
+            restore_request(client, bucket, record, self.began)?.context(&seen)
+        } else if seen.is_some() {
+            tools::blind(put(client, bucket, &record.key, first)).context(&seen)
+        } else {
+            put(client, bucket, &record.key, first).if_absent()
+        };
+        if !self.is_strong() {
+            // A fallback does not know which values the key's replicas have.
+            put = put.sloppy(false);
         }
-        Ok(())
+        send!(self.batchers.puts, client.op_id(), attempts, put.clone()).map_err(|failure| {
+            if restores && self.purpose == Purpose::ImportExport && failure.code == ErrorCode::Denied {
+                return Failure::usage(format!(
+                    "the key was not changed, because siblings, conflicts and oversized documents are \
+                     imported with restore requests: {failure}"
+                ));
+            }
+            failure
+        })
     }
+}
+
+fn is_large(record: &BulkRecord) -> bool {
+    record.bytes() > VALUE_BYTES_MAX as u64
+}
+
+fn put(client: &Client, bucket: &BucketInfo, name: &Name, sibling: &BulkSibling) -> Put {
+    let put = client
+        .put(bucket.name.as_str(), &name.key, sibling.value.clone())
+        .content_type(sibling.content_type.clone())
+        .sort(&name.sort);
+    match sibling.expires_at_ms {
+        Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
+        None => put.never_expires(),
+    }
+}
+
+/// Returns the request that gives a key all values of `record`. Fails if the record has none.
+pub(crate) fn restore_request(
+    client: &Client,
+    bucket: &BucketInfo,
+    record: &BulkRecord,
+    began: Option<RestoreStart>,
+) -> Result<Put, Failure> {
+    let [first, others @ ..] = &record.siblings[..] else {
+        return Err(Failure::usage("a key without values cannot be restored"));
+    };
+    let siblings = others.iter().map(|other| RestoredSibling {
+        value: other.value.clone(),
+        expires_at_ms: other.expires_at_ms,
+        content_type: other.content_type.clone(),
+    });
+    let restore = Restore {
+        bucket_id: bucket_id(bucket)?.0,
+        began_ms: began.map(|began| began.ms),
+        siblings: siblings.collect(),
+        conflicts: first.conflicts.clone(),
+    };
+    let request = tools::restore(put(client, bucket, &record.key, first), restore);
+    Ok(if is_large(record) {
+        request.timeout(LARGE_KEY_TIMEOUT)
+    } else {
+        request
+    })
 }
 
 /// Parses the value of a counter.
@@ -404,135 +387,11 @@ pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
     })
 }
 
-/// Refuses a record that exceeds the bucket's limits. The nodes would refuse only a later sibling,
-/// after the first sibling has already replaced the key's values.
-pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(), Failure> {
-    let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
-    let count = sizes.len();
-    let mut bytes = sizes.clone().sum::<usize>();
-    let mut largest = sizes.max().unwrap_or(0);
-    if let (Mode::Document, [document]) = (bucket.mode, &record.siblings[..])
-        && let parts @ [_, _, ..] = &document::parts_to_write(&document.value)?[..]
-    {
-        // Only a bucket with the highest limit has room for the merged parts.
-        largest = parts
-            .iter()
-            .map(Bytes::len)
-            .fold(VALUE_BYTES_MAX, usize::max);
-        bytes = largest;
-    }
-    let limits = Limits::default();
-    let fits = |max: &u32| count <= *max as usize && bytes <= limits.siblings_bytes(*max);
-    // A bulk load writes to hidden contents, which take their settings from the bucket.
-    let name = split_contents_name(&bucket.name).map_or(bucket.name.as_str(), |(name, _)| name);
-    let needs = |option| {
-        format!(
-            "it exceeds a limit of the bucket. To raise the limit, run: quorate bucket set {name} \
-             --{option}"
-        )
-    };
-    let (code, why) = if largest > VALUE_BYTES_MAX {
-        let why = format!("a value of {largest} bytes exceeds the maximum for any bucket");
-        (ErrorCode::InvalidArgument, why)
-    } else if largest > bucket.value_bytes_max as usize {
-        let option = format!("value-bytes-max {largest}");
-        (ErrorCode::InvalidArgument, needs(option))
-    } else if fits(&bucket.siblings_max.max(1)) {
-        return Ok(());
-    } else if let Some(max) = (1..=SIBLINGS_MAX).find(fits) {
-        let option = format!("siblings-max {max}");
-        (ErrorCode::TooManySiblings, needs(option))
-    } else {
-        let why = format!(
-            "{count} siblings with a total of {bytes} bytes exceed the maximum for any bucket"
-        );
-        (ErrorCode::TooManySiblings, why)
-    };
-    Err(Failure::new(
-        code,
-        format!("the key was not changed; {why}"),
-    ))
-}
-
-/// Returns a short fingerprint (mark) of a record. The operation ids of all its siblings end with it,
-/// so that a later run can recognise a partly written record.
-fn mark(record: &BulkRecord) -> [u8; MARK_BYTES] {
-    let sum = xxh3_64(&record.key.key) ^ record.bytes();
-    std::array::from_fn(|at| sum.to_le_bytes()[at])
-}
-
-/// True if all values of the key come from an interrupted attempt to write this record. The operation ids
-/// show that: a client that wrote the same values would not have put the record's fingerprint in them.
-fn is_unfinished(got: &GetReply, record: &BulkRecord) -> bool {
-    let mark = mark(record);
-    got.siblings.iter().all(|live| live.op_id.ends_with(&mark))
-}
-
 /// Turns the result of a conditional write into true if it was applied, and false after a conflict.
 fn settled(result: Result<(), Failure>) -> Result<bool, Failure> {
     match result {
         Ok(()) => Ok(true),
         Err(failure) if failure.code == ErrorCode::Conflict => Ok(false),
         Err(failure) => Err(failure),
-    }
-}
-
-/// Returns the wanted values that the key lacks, and the number of its values that are not wanted.
-fn compare<'a>(got: &GetReply, wanted: &'a [BulkSibling]) -> (Vec<&'a BulkSibling>, usize) {
-    let mut missing: Vec<_> = wanted.iter().collect();
-    let mut others = 0;
-    for live in &got.siblings {
-        let same = missing.iter().position(|sibling| {
-            Some(&sibling.value) == live.value.as_ref()
-                && sibling.expires_at_ms == live.expires_at_ms
-                && sibling.content_type == live.content_type
-        });
-        match same {
-            Some(at) => drop(missing.remove(at)),
-            None => others += 1,
-        }
-    }
-    (missing, others)
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use quorate_wire::Version;
-
-    use super::*;
-
-    #[test]
-    fn equal_values_are_matched_one_by_one() {
-        let sibling = |value: &'static str| BulkSibling {
-            value: value.into(),
-            ..BulkSibling::default()
-        };
-        let live = |values: &[&'static str]| GetReply {
-            siblings: values
-                .iter()
-                .map(|value| Version {
-                    value: Some(Bytes::from_static(value.as_bytes())),
-                    ..Version::default()
-                })
-                .collect(),
-            context: None,
-            asked: 3,
-            answered: 3,
-            fallbacks: 0,
-            version: None,
-            share: None,
-            digest: None,
-        };
-        let record = [sibling("a"), sibling("a"), sibling("b")];
-        for (values, missing, others) in [
-            (&["a", "a", "b"][..], 0, 0),
-            (&["b", "a"], 1, 0),
-            (&["a", "c"], 2, 1),
-            (&[], 3, 0),
-        ] {
-            let (found, more) = compare(&live(values), &record);
-            assert_eq!((found.len(), more), (missing, others), "{values:?}");
-        }
     }
 }

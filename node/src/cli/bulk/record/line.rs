@@ -14,8 +14,11 @@ use std::{collections::BTreeMap, fmt};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use quorate_core::model::json;
 use quorate_server::view::data::{ConflictsView, NameView, ValueView};
-use quorate_wire::{Conflicts, ContentType, Name, Version, frame::ANSWER_BYTES_MAX};
+use quorate_wire::{
+    BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::ANSWER_BYTES_MAX,
+};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::value::RawValue;
 
@@ -43,13 +46,11 @@ pub(crate) struct BulkSibling {
 impl BulkSibling {
     /// The number of bytes of the value and its conflicts.
     pub(crate) fn bytes(&self) -> usize {
-        self.value.len()
-            + self
-                .conflicts
-                .values()
-                .flatten()
-                .map(Bytes::len)
-                .sum::<usize>()
+        let conflicts = self
+            .conflicts
+            .iter()
+            .map(|(pointer, values)| pointer.len() + values.iter().map(Bytes::len).sum::<usize>());
+        self.value.len() + conflicts.sum::<usize>()
     }
 
     pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
@@ -198,6 +199,17 @@ impl BulkRecord {
         self.siblings
             .iter()
             .any(|value| !value.conflicts.is_empty())
+    }
+
+    /// True for a document that exceeds the limits of a put, as the result of a merge can.
+    pub(crate) fn is_outgrown_document(&self, bucket: &BucketInfo) -> bool {
+        let is_outgrown = |BulkSibling { value, .. }: &BulkSibling| {
+            json::parse_within(value, usize::MAX).is_ok_and(|object| {
+                value.len() > bucket.value_bytes_max as usize
+                    || json::count_fields(&object) > json::FIELDS_MAX
+            })
+        };
+        bucket.mode == Mode::Document && self.siblings.iter().any(is_outgrown)
     }
 
     /// True if the record has values, and all have expired.

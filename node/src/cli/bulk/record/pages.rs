@@ -232,10 +232,21 @@ impl<'a> ValueReader<'a> {
     ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
         let mut attempts = self.attempts();
         let mut results = BTreeMap::new();
+        let mut is_retry = false;
         while !open.is_empty() {
             let mut failed = Vec::new();
             for batch in open.chunks(READS) {
-                let gets = batch.iter().map(|at| self.get(items[*at].name())).collect();
+                let gets = batch.iter().map(|at| self.get(items[*at].name()));
+                // A very large key can need more than the usual timeout.
+                let gets = gets
+                    .map(|get| {
+                        if is_retry {
+                            get.timeout(self.retry_for)
+                        } else {
+                            get
+                        }
+                    })
+                    .collect();
                 let answers = tools::get_many(gets).await;
                 for (&at, result) in batch.iter().zip(answers) {
                     match result {
@@ -254,6 +265,7 @@ impl<'a> ValueReader<'a> {
                 }
                 results.extend(failed.drain(..).map(|(at, error)| (at, Err(error))));
             }
+            is_retry = true;
             open = failed.into_iter().map(|(at, _)| at).collect();
         }
         Ok(results)

@@ -77,16 +77,27 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
 }
 
 fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    effect_within(bucket, request, 1)
+}
+
+/// Returns the effect of a put by the `restore` command of 0.3.0, which needs higher limits.
+/// Delete this function together with [`RESTORE`](crate::model::gate::RESTORE).
+pub(crate) fn effect_of_old_restore(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<Effect, ErrorBody> {
+    effect_within(bucket, request, OUTGROWN_FACTOR)
+}
+
+/// Returns the effect of a request, with the limits on fields and bytes multiplied by `factor`.
+fn effect_within(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+    factor: u8,
+) -> Result<Effect, ErrorBody> {
     let is_unread = request.context.is_none();
-    // A restore sends blind puts under their old dates, so that they count as retries.
-    let (fields_max, bytes_max) = if request.blind && request.retry {
-        let bytes_max = bucket
-            .value_bytes_max
-            .saturating_mul(OUTGROWN_FACTOR.into());
-        (OUTGROWN_FIELDS_MAX, bytes_max)
-    } else {
-        (FIELDS_MAX, bucket.value_bytes_max)
-    };
+    let fields_max = FIELDS_MAX * usize::from(factor);
+    let bytes_max = bucket.value_bytes_max.saturating_mul(factor.into());
     let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
         (Update::Set, None) if is_unread && !request.blind => (EditKind::EmptyDelete, false, false),

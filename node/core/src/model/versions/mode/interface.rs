@@ -87,7 +87,7 @@ pub(crate) enum TtlStart {
     Window,
 }
 
-/// What a write does to a key of an eventually consistent bucket. Each variant belongs to one mode.
+/// What a write does to a key of an eventually consistent bucket. Most variants belong to one mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Adds a value or a tombstone, in place of the siblings that the context covers.
@@ -104,6 +104,8 @@ pub(crate) enum Effect {
     DeleteCounter,
     /// Changes the fields of a document, or its expiry.
     EditDocument(Edit),
+    /// In any mode: replaces all values with those from a backup.
+    Restore,
 }
 
 /// What an [`Effect`] demands of the coordinator.
@@ -121,7 +123,7 @@ pub(crate) struct WriteRules {
     /// True if the key remembers the write under the time of its first attempt. Otherwise it takes the
     /// present, so that an old date cannot make it forget the replaced writes early.
     pub(crate) keeps_date: bool,
-    /// True if the write may be dated before its operation id, as a restore does to lose against others.
+    /// True if the write may be dated before its operation id, as `salvage` does to lose against others.
     pub(crate) may_be_backdated: bool,
     /// The number in the reply if the key has none.
     pub(crate) default_number: Option<i64>,

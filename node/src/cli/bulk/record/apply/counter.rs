@@ -1,11 +1,11 @@
-//! Sets a counter. No write replaces increments, so that takes a delete and an increment.
+//! Imports a counter. No ordinary write replaces increments, so that takes a delete and an increment.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_client::{Context, Put, tools};
 use quorate_wire::{ErrorCode, GetReply};
 
-use super::{ConflictPolicy, RecordResult, RecordWriter, amount, settled};
+use super::{RecordResult, RecordWriter, amount, settled};
 use crate::cli::{
     bulk::{record::line::BulkRecord, retry::Attempts},
     failure::Failure,
@@ -57,20 +57,14 @@ impl RecordWriter {
                 if self.is_set(&got, sum, expiry) {
                     return Ok(RecordResult::Same);
                 }
-                if self.policy == ConflictPolicy::Keep || self.was_written_meanwhile(&got) {
-                    return Ok(RecordResult::Kept);
-                }
                 result = RecordResult::Replaced;
-            }
-            if self.dry_run {
-                return Ok(result);
             }
             if !self.clear_counter(record, got, attempts).await? {
                 continue;
             }
             if settled(send!(
                 self.batchers.puts,
-                self.op_id(record),
+                self.client.op_id(),
                 attempts,
                 create.clone()
             ))? {
@@ -79,7 +73,7 @@ impl RecordWriter {
             if result == RecordResult::Replaced {
                 send!(
                     self.batchers.puts,
-                    self.op_id(record),
+                    self.client.op_id(),
                     attempts,
                     add.clone()
                 )?;

@@ -13,7 +13,7 @@ use crate::model::{
     versions::version_vector::VersionVector,
 };
 
-/// A document that merges have made too large can be put back, or restored, with up to this many fields.
+/// A document that merges have made too large can be put back with up to this many fields.
 pub(super) const OUTGROWN_FIELDS_MAX: usize = OUTGROWN_FACTOR as usize * FIELDS_MAX;
 
 /// What a request does to a document.

@@ -47,7 +47,7 @@ pub(crate) fn apply(
     let object = write
         .value
         .as_ref()
-        .map(|text| json::parse_within(text, OUTGROWN_FIELDS_MAX))
+        .map(|text| json::parse_within(text, OUTGROWN_FIELDS_MAX.max(edit.fields_max)))
         .transpose();
     let object = object
         .map_err(|_| Refusal::Invalid("the value is not a JSON object".into()))?

@@ -1,14 +1,17 @@
 //! Turns the conflicts of a document into writes that bring them back.
 
 use bytes::Bytes;
-use quorate_core::model::json::{self, Json, Object};
 use quorate_wire::{Conflicts, ErrorBody, ErrorCode};
+
+use crate::model::json::{self, Json, Object};
 
 /// Returns documents that together hold all values of `conflicts`. Each field's first value is in an earlier
 /// document than its second. Written blindly with falling dates, they become the same conflicts again.
 ///
-/// Fails if a name is no JSON pointer, or a value cannot be a conflict.
-pub(crate) fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
+/// # Errors
+///
+/// If a name is no JSON pointer, or a value cannot be a conflict.
+pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
     let mut layers: Vec<Object> = Vec::new();
     for (pointer, values) in conflicts {
         let path: Vec<_> = pointer.split('/').skip(1).map(unescape).collect();

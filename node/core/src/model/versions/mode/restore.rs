@@ -1,0 +1,290 @@
+//! Restores a key of an eventually consistent bucket from a backup.
+//!
+//! A restore is a compare-and-set at its coordinator. If the key is unchanged since the request's context was
+//! read, all its values are replaced in one step, under new dots. The result is a state that ordinary writes
+//! could have produced through merges, so no limit of the bucket applies, and replicas need no new rule.
+//!
+//! Two coordinators may both find the key unchanged. The operation id is therefore derived from the values
+//! and the context: equal restores by different commands merge like the attempts of one write, instead of
+//! doubling siblings or counts.
+
+use bytes::Bytes;
+use quorate_wire::{
+    BucketInfo, Conflicts, ErrorBody, Limit, Mode, Restore, RestoredSibling, WriteRequest,
+};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{
+    counter::{Counting, End, Lifetime},
+    document::{
+        self,
+        edit::{Edit, EditKind},
+    },
+    interface::{FirstRead, WriteRules, bucket_error, parse_amount},
+};
+use crate::model::{
+    json,
+    versions::{
+        admission::{Admission, Precondition, Refusal},
+        context::Context,
+        dot::{Dot, OpId},
+        mint::{Coordinated, Minter, VersionWrite, coordinate},
+        stamp::Stamp,
+        version_set::{Sibling, VersionSet},
+    },
+};
+
+/// The clock error, in milliseconds, up to which a write during a restore wins over the restored value.
+pub const SKEW_MAX_MS: u64 = 60_000;
+
+/// Equal restores share an operation id only within a period of this many milliseconds. Much later, the key
+/// may be absent again, while a replica that has yet to collect its tombstone remembers the id as deleted.
+const ID_PERIOD_MS: u64 = 300_000;
+
+pub(super) const RESTORE: WriteRules = WriteRules {
+    first_read: FirstRead::Always,
+    keeps_date: true,
+    ..WriteRules::PUT
+};
+
+/// The admission of the writes that make up a restore.
+pub(crate) const UNLIMITED: Admission = Admission {
+    precondition: Precondition::None,
+    disk_low: false,
+    siblings_max: usize::MAX,
+    siblings_bytes_max: usize::MAX,
+};
+
+/// What a valid restore request adds to the write of its first value.
+#[derive(Debug)]
+pub(crate) struct Restoration {
+    pub(crate) shape: Shape,
+    siblings: Vec<RestoredSibling>,
+    conflicts: Conflicts,
+    /// The time by which the values rank against concurrent writes, in Unix milliseconds.
+    rank_ms: u64,
+    is_resent: bool,
+}
+
+/// How the mode of a bucket holds restored values.
+#[derive(Debug)]
+pub(crate) enum Shape {
+    /// As one version each.
+    Versions,
+    /// As one increment.
+    Counter(Counting),
+    /// As concurrent puts: the document, and then these [layers](json::conflict_layers).
+    Document(Vec<Bytes>),
+}
+
+impl Restoration {
+    /// Checks that the bucket's mode can hold the values of a request that was first sent at `issued_ms`.
+    pub(crate) fn new(
+        bucket: &BucketInfo,
+        request: &WriteRequest,
+        restore: &Restore,
+        issued_ms: u64,
+    ) -> Result<Self, ErrorBody> {
+        if !restore.siblings.is_empty() && bucket.mode != Mode::Siblings {
+            let why =
+                "stores only one value per key, but this key has siblings; nothing was applied";
+            return Err(bucket_error(bucket, why));
+        }
+        if !restore.conflicts.is_empty() && bucket.mode != Mode::Document {
+            let why = "is not in document mode, so it cannot store conflicts; nothing was applied";
+            return Err(bucket_error(bucket, why));
+        }
+        let shape = match bucket.mode {
+            Mode::Siblings | Mode::Lww | Mode::Strong => Shape::Versions,
+            Mode::Counter => Shape::Counter(Counting {
+                amount: parse_amount(request)?,
+                lifetime: Lifetime::Until(request.expires_at_ms.map_or(End::NEVER, End)),
+            }),
+            Mode::Document => Shape::Document(json::conflict_layers(&restore.conflicts)?),
+        };
+        let began_ms = restore.began_ms.unwrap_or(issued_ms).min(issued_ms);
+        Ok(Self {
+            shape,
+            siblings: restore.siblings.clone(),
+            conflicts: restore.conflicts.clone(),
+            rank_ms: began_ms.saturating_sub(SKEW_MAX_MS),
+            is_resent: request.resent,
+        })
+    }
+
+    /// Derives the operation id. `request_hash` covers the first value and the context.
+    pub(crate) fn op(&self, request_hash: u64, expires_at_ms: Option<u64>, issued_ms: u64) -> OpId {
+        let parts = (
+            expires_at_ms,
+            issued_ms / ID_PERIOD_MS,
+            &self.siblings,
+            &self.conflicts,
+        );
+        let mut hash = Xxh3::with_seed(request_hash);
+        hash.update(&rmp_serde::to_vec(&parts).expect("writing to memory cannot fail"));
+        // The field with the version of a UUID is cleared, so that the id never seems to have a date.
+        OpId {
+            principal: 0,
+            id: hash.digest128() & !(0xf << 76),
+        }
+    }
+
+    /// True if an earlier attempt has been applied, and `local` still has exactly its values.
+    pub(crate) fn is_applied(&self, local: &VersionSet, write: &VersionWrite) -> bool {
+        if !self.is_resent || local.knows(write.op).is_none() {
+            return false;
+        }
+        let others = self
+            .siblings
+            .iter()
+            .map(|other| (Some(&other.value), other.expires_at_ms));
+        let mut wanted: Vec<_> = others
+            .chain([(write.value.as_ref(), write.expires_at_ms)])
+            .collect();
+        let live = local.live_values(write.now_ms);
+        let mut held: Vec<_> = live
+            .map(|(_, held)| (held.value.as_ref(), held.expires_at_ms))
+            .collect();
+        wanted.sort_unstable();
+        held.sort_unstable();
+        held == wanted && local.conflicts() == self.conflicts
+    }
+
+    /// Checks the disk, and that `local` has nothing that the write's context has not seen.
+    pub(crate) fn check(
+        &self,
+        local: Option<&VersionSet>,
+        write: &VersionWrite,
+        admission: &Admission,
+    ) -> Result<(), Refusal> {
+        if admission.disk_low {
+            return Err(Refusal::Limit(Limit::DiskFull));
+        }
+        let Some(local) = local else { return Ok(()) };
+        let seen = &write.context.vector;
+        let is_changed = if seen.is_empty() || local.rules().computes_vector() {
+            !seen.dominates(&local.vector)
+        } else {
+            local.rules().has_dot(local, &|dot| !seen.covers(dot))
+        };
+        let is_superseded = |n| local.recent.holds(nth_op(write.op, n).hash());
+        if is_changed
+            || local.knows(write.op).is_some()
+            || (1..=self.siblings.len() as u64).any(is_superseded)
+        {
+            return Err(Refusal::PreconditionFailed);
+        }
+        Ok(())
+    }
+
+    /// Replaces the versions of a key in a bucket with siblings, or in which the last write wins.
+    pub(crate) fn put_versions(
+        &self,
+        local: Option<&VersionSet>,
+        minter: &mut Minter,
+        mut write: VersionWrite,
+    ) -> Coordinated {
+        write.stamp = write
+            .stamp
+            .map(|stamp| stamp.min(Stamp::at_ms(self.rank_ms)));
+        write.written_at_ms = write.written_at_ms.max(write.now_ms);
+        let mut coordinated = coordinate(local, minter, write.clone());
+        if let Coordinated::Minted {
+            dot, version_set, ..
+        } = &mut coordinated
+        {
+            for (n, other) in (1..).zip(&self.siblings) {
+                let sibling = Sibling {
+                    value: Some(other.value.clone()),
+                    content_type: other.content_type.clone(),
+                    op: nth_op(write.op, n),
+                    request_hash: write.request_hash,
+                    written_at_ms: write.written_at_ms,
+                    expires_at_ms: other.expires_at_ms,
+                    renewed_at_ms: 0,
+                };
+                version_set.add(
+                    Dot {
+                        n: dot.n + n,
+                        ..*dot
+                    },
+                    sibling,
+                );
+            }
+        }
+        coordinated
+    }
+
+    /// Replaces a document. Each layer ranks below the previous one, so the same values are shown again.
+    pub(crate) fn put_document(
+        &self,
+        local: Option<&VersionSet>,
+        minter: &mut Minter,
+        write: &VersionWrite,
+        layers: &[Bytes],
+    ) -> Result<Coordinated, Refusal> {
+        let mut put =
+            |state: Option<&VersionSet>, n: u64, value: Option<Bytes>, context: Context| {
+                let edit = Edit {
+                    kind: if context.is_empty() {
+                        EditKind::BlindPut
+                    } else {
+                        EditKind::WholePut
+                    },
+                    sets_expiry: true,
+                    is_unread_removal: false,
+                    bytes_max: u32::MAX,
+                    fields_max: usize::MAX,
+                };
+                let layer = VersionWrite {
+                    op: nth_op(write.op, n),
+                    context,
+                    value,
+                    written_at_ms: self.rank_ms.saturating_sub(n),
+                    repeated: false,
+                    ..write.clone()
+                };
+                document::write::apply(state, minter, layer, &UNLIMITED, edit)
+            };
+        let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
+        if let Coordinated::Minted { version_set, .. } = &mut coordinated {
+            for (n, layer) in (1..).zip(layers) {
+                let Coordinated::Minted {
+                    version_set: next, ..
+                } = put(
+                    Some(version_set),
+                    n,
+                    Some(layer.clone()),
+                    Context::default(),
+                )?
+                else {
+                    return Err(Refusal::PreconditionFailed);
+                };
+                *version_set = next;
+            }
+        }
+        Ok(coordinated)
+    }
+}
+
+/// Returns a copy of a counter without the increments that `context` has seen.
+pub(crate) fn cleared_counter(
+    local: &VersionSet,
+    context: &Context,
+) -> Result<VersionSet, Refusal> {
+    let mut counter = local.counter().cloned().unwrap_or_default();
+    if let Some(seen) = &context.counter {
+        counter
+            .delete(seen)
+            .map_err(|_| Refusal::PreconditionFailed)?;
+    }
+    Ok(VersionSet::of_counter(counter))
+}
+
+/// Returns the operation id of a restore's value with this index.
+fn nth_op(first: OpId, n: u64) -> OpId {
+    OpId {
+        id: first.id ^ u128::from(n),
+        ..first
+    }
+}

@@ -1,0 +1,100 @@
+//! Checks restore requests. They take the path of a put, but are exempt from the limits of their bucket.
+
+use std::sync::Arc;
+
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX,
+};
+
+use super::{Arrival, CommonParts, ValidWrite, invalid, validate_eventual, validate_strong};
+use crate::{
+    model::{
+        gate::RESTORE,
+        versions::{
+            mode::{
+                Effect, EffectOf, document,
+                restore::{Restoration, SKEW_MAX_MS},
+            },
+            strong::apply,
+        },
+    },
+    runtime::context::Cx,
+};
+
+/// Checks that a client's write has the fields of a restore exactly if it was authorized as one.
+pub(super) fn check_request(
+    cx: &Cx<'_>,
+    request: &mut WriteRequest,
+    arrival: Arrival,
+) -> Result<(), ErrorBody> {
+    let restore = match (arrival, &request.restore) {
+        (Arrival::Restore, Some(restore)) => restore,
+        (Arrival::Restore, None) | (Arrival::Put | Arrival::Delete, Some(_)) => {
+            return Err(invalid(
+                "the field `restore` is required in a restore, and invalid in other writes",
+            ));
+        }
+        (Arrival::Put | Arrival::Delete, None) | (Arrival::Forwarded { .. }, _) => return Ok(()),
+    };
+    RESTORE.require(cx.cluster.version())?;
+    let bucket = cx.cluster.catalogue.find(&request.bucket)?;
+    if bucket.id.0 != restore.bucket_id {
+        let message = format!(
+            "bucket {:?} was swapped, or dropped and recreated, during the restore; nothing was applied \
+             to its new contents. Repeat the command",
+            request.bucket
+        );
+        return Err(ErrorBody::new(ErrorCode::UnknownBucket, message));
+    }
+    let is_conditional = request.condition != Condition::None || request.if_version.is_some();
+    if request.value.is_none()
+        || request.update != Update::Set
+        || is_conditional
+        || request.ttl_ms > Some(0)
+    {
+        return Err(invalid(
+            "a restore needs a value, and cannot have an update, a condition or a ttl",
+        ));
+    }
+    // The bucket's ttl does not apply, and a fallback cannot tell whether the key is unchanged.
+    request.ttl_ms = Some(0);
+    request.sloppy = bucket.rules().has_tunable_quorums().then_some(false);
+    Ok(())
+}
+
+/// Turns a restore into the write of its bucket's protocol.
+pub(super) fn validate(
+    parts: CommonParts,
+    request: &mut WriteRequest,
+    arrival: Arrival,
+) -> Result<ValidWrite, ErrorBody> {
+    let issued_ms = parts.timing.issued_ms;
+    let restore = request.restore.as_ref().expect("the request is a restore");
+    let restoration = Restoration::new(&parts.bucket.info, request, restore, issued_ms)?;
+    if parts.bucket.rules().uses_consensus() {
+        let mut write = validate_strong(parts, request, arrival)?;
+        write.command.value_bytes_max = VALUE_BYTES_MAX;
+        if request.context.is_none() {
+            write.command.condition = apply::Condition::Absent;
+        }
+        return Ok(ValidWrite::Strong(write));
+    }
+    let mut write = validate_eventual(parts, request, |_, _| Ok(Effect::Restore))?;
+    write.op = restoration.op(write.request_hash, request.expires_at_ms, issued_ms);
+    write.restoration = Some(Arc::new(restoration));
+    Ok(ValidWrite::Eventual(write))
+}
+
+/// Recognizes the backdated puts with which the CLI of 0.3.0 restores documents. They have higher limits
+/// only while the cluster version does not allow restore requests.
+pub(super) fn effect_for_old_cli(
+    cx: &Cx<'_>,
+    parts: &CommonParts,
+    request: &WriteRequest,
+) -> Option<EffectOf> {
+    let is_old_restore = !RESTORE.is_open(cx.cluster.version())
+        && parts.bucket.info.mode == Mode::Document
+        && request.blind
+        && parts.timing.issued_ms < cx.guessed_time_ms().saturating_sub(SKEW_MAX_MS / 2);
+    is_old_restore.then_some(document::effect_of_old_restore)
+}

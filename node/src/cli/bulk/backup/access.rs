@@ -1,0 +1,153 @@
+//! Saves grants and revocations in a backup, and restores them. A restore never removes a revocation.
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_wire::{AccessChange, AccessRules, ErrorCode, Subject};
+use serde::Serialize;
+
+use crate::cli::{
+    bulk::{retry::Attempts, tally::BulkTally},
+    failure::Failure,
+    terminal::output::note,
+};
+
+/// How long a request is repeated, unless `--timeout` is given.
+const RETRY_FOR: Duration = Duration::from_mins(1);
+
+/// Which of a backup's rules a restore applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AccessScope {
+    Nothing,
+    Revocations,
+    /// The revocations, and the grants unless the cluster has grants of its own.
+    NewCluster,
+    Everything,
+}
+
+/// The changes of access that a restore makes, and the warnings about those that it does not make.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct AccessPlan {
+    changes: Vec<AccessChange>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Returns the cluster's rules, or `None` after a warning if this user may not read them.
+pub(super) async fn fetch(
+    client: &Client,
+    retry_for: Option<Duration>,
+) -> Result<Option<AccessRules>, Failure> {
+    let tally = BulkTally::default();
+    let mut attempts = Attempts::new(&tally, retry_for.or(Some(RETRY_FOR)));
+    loop {
+        match client.admin().access().await {
+            Ok(reply) => return Ok(Some(reply.rules)),
+            Err(error) if error.code() == ErrorCode::Denied => {
+                note(
+                    "warning: grants and revocations are left out, because reading them needs the role admin",
+                );
+                return Ok(None);
+            }
+            Err(error) => attempts.again(error.into()).await?,
+        }
+    }
+}
+
+pub(super) fn revoked(rules: &AccessRules) -> impl Iterator<Item = Subject> {
+    let users = rules.revoked_users.iter().cloned().map(Subject::User);
+    users.chain(
+        rules
+            .revoked_credentials
+            .iter()
+            .copied()
+            .map(Subject::Credential),
+    )
+}
+
+impl AccessPlan {
+    /// Compares the rules in a backup with those of the cluster. Revocations come first.
+    pub(super) fn new(saved: &AccessRules, current: &AccessRules, scope: AccessScope) -> Self {
+        let mut plan = Self::default();
+        let is_missing = |subject: &Subject| match subject {
+            Subject::User(user) => !current.revoked_users.contains(user),
+            Subject::Credential(id) => !current.revoked_credentials.contains(id),
+        };
+        for subject in revoked(saved).filter(is_missing) {
+            if scope == AccessScope::Nothing {
+                plan.warnings.push(format!(
+                    "{subject} is revoked in the backup, but not in this cluster"
+                ));
+            } else {
+                plan.changes.push(AccessChange::Revoke {
+                    subject,
+                    even_own: false,
+                });
+            }
+        }
+        let grants = saved.grants.iter().filter(|(user, grant)| {
+            !current.revoked_users.contains(*user) && current.grants.get(*user) != Some(grant)
+        });
+        let sets_grants = scope == AccessScope::Everything
+            || scope == AccessScope::NewCluster && current.grants.is_empty();
+        for (user, grant) in grants {
+            if sets_grants {
+                plan.changes.push(AccessChange::Grant {
+                    user: user.clone(),
+                    grant: grant.clone(),
+                });
+            } else {
+                plan.warnings.push(format!(
+                    "the grant of {user} differs from the backup; use --grants to restore it"
+                ));
+            }
+        }
+        plan
+    }
+
+    /// Makes the changes, and adds a warning if some nodes have not confirmed them.
+    pub(super) async fn apply(
+        &mut self,
+        client: &Client,
+        retry_for: Option<Duration>,
+    ) -> Result<(), Failure> {
+        let tally = BulkTally::default();
+        let mut unconfirmed = Vec::new();
+        for change in &self.changes {
+            let mut attempts = Attempts::new(&tally, retry_for.or(Some(RETRY_FOR)));
+            // A node that confirms a change also has all earlier ones.
+            unconfirmed = loop {
+                match client.admin().change_access(change.clone()).await {
+                    Ok(reply) => break reply.unconfirmed,
+                    Err(error) => attempts.again(error.into()).await.map_err(|mut failure| {
+                        failure.message = format!(
+                            "no data was restored, because an access rule of the backup could not be \
+                             applied: {failure}"
+                        );
+                        failure
+                    })?,
+                }
+            };
+        }
+        if !unconfirmed.is_empty() {
+            self.warnings.push(format!(
+                "the restored access rules are not confirmed by {}",
+                unconfirmed.join(", ")
+            ));
+        }
+        Ok(())
+    }
+
+    /// Describes the changes. `would` precedes the verb in a dry run.
+    pub(super) fn lines(&self, would: &str) -> Vec<String> {
+        let lines = self.changes.iter().filter_map(|change| match change {
+            AccessChange::Revoke { subject, .. } => {
+                Some(format!("access: {subject} {would}revoked"))
+            }
+            AccessChange::Grant { user, .. } => {
+                Some(format!("access: grant of {user} {would}restored"))
+            }
+            AccessChange::Reinstate(_) => None,
+        });
+        lines.collect()
+    }
+}

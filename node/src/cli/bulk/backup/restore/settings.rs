@@ -1,0 +1,199 @@
+//! Adapts the settings of a bucket in a backup to the cluster that restores it.
+
+use quorate_client::Client;
+use quorate_core::{
+    cluster::buckets::{DEFAULT_BUCKET, REPLICAS},
+    model::quorum::QuorumSettings,
+};
+use quorate_ring::Ring;
+use quorate_wire::{BucketInfo, BucketOptions, Mode, VersionBound};
+
+use crate::cli::failure::Failure;
+
+/// For how many epochs after its backup a restore allows. Each may have raised versions by 2^32.
+const LATER_EPOCHS: u64 = 256;
+
+/// The replicas that a restored bucket gets in this cluster.
+pub(super) struct Replicas {
+    /// The name of its placement, if it gets one.
+    pub(super) placement: Option<String>,
+    /// The n that follows: the replicas among which its quorums count.
+    n: u8,
+    /// What it gets and why, if this cluster cannot give it what the backup has.
+    pub(super) instead: Option<String>,
+}
+
+impl Replicas {
+    /// Chooses the backup's n or placement if the ring allows that, and else those of the default bucket.
+    pub(super) fn choose(backup: &BucketInfo, ring: &Ring, existing: &[BucketInfo]) -> Self {
+        let default = existing.iter().find(|bucket| bucket.name == DEFAULT_BUCKET);
+        let default = default.and_then(BucketInfo::named_placement);
+        let (rule, reason) = match backup.named_placement() {
+            None if !ring.has_several_sites() => {
+                return Self {
+                    placement: None,
+                    n: backup.n,
+                    instead: None,
+                };
+            }
+            None => (default, Some("this cluster has several sites".to_owned())),
+            Some(wanted) => match ring.rules().values().find(|rule| rule.name == wanted.name) {
+                Some(rule) if rule == wanted => (Some(rule), None),
+                Some(rule) => (
+                    Some(rule),
+                    Some(format!("the backup used {}", wanted.counts)),
+                ),
+                None => (
+                    default,
+                    Some(format!(
+                        "this cluster has no placement {} ({})",
+                        wanted.name, wanted.counts
+                    )),
+                ),
+            },
+        };
+        let (n, gets) = rule.map_or_else(
+            || {
+                let n = REPLICAS.min(ring.replicas_limit());
+                (n, format!("n={n}"))
+            },
+            |rule| {
+                let n = if backup.mode == Mode::Strong {
+                    rule.counts.total()
+                } else {
+                    rule.counts.largest()
+                };
+                (n, format!("placement {} ({})", rule.name, rule.counts))
+            },
+        );
+        Self {
+            placement: rule.map(|rule| rule.name.clone()),
+            n,
+            instead: reason.map(|reason| format!("{gets}: {reason}")),
+        }
+    }
+
+    /// Returns the options that create the bucket. Its quorums are scaled as in a change of n.
+    pub(super) fn options(&self, backup: &BucketInfo) -> BucketOptions {
+        let mut scaled = backup.clone();
+        QuorumSettings::of(backup)
+            .scaled(self.n)
+            .apply_to(&mut scaled);
+        let options = options(&scaled);
+        BucketOptions {
+            n: Some(self.n).filter(|_| self.placement.is_none() && self.instead.is_none()),
+            placement: self.placement.clone(),
+            ..options
+        }
+    }
+}
+
+/// Creates a bucket for the records of the backup.
+pub(super) async fn create(
+    client: &Client,
+    name: &str,
+    options: BucketOptions,
+) -> Result<BucketInfo, Failure> {
+    client
+        .admin()
+        .create_bucket(name, options.into())
+        .await
+        .map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message = format!("bucket {name} cannot be created: {}", failure.message);
+            failure
+        })
+}
+
+/// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
+/// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
+pub(super) fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
+    let micros = now_ms.saturating_mul(1_000);
+    let lead = match backup.version_bound {
+        // The cluster knows its own epochs. A margin would add up with each restore.
+        Some(then) if then.incarnation == here.incarnation => {
+            return micros.saturating_add(here.lead);
+        }
+        Some(then) => then.lead,
+        None => 0,
+    };
+    // The backup's own floor is the higher one if this cluster's clocks are behind.
+    let known = micros
+        .saturating_add(lead)
+        .max(backup.version_floor.unwrap_or(0));
+    known.saturating_add(LATER_EPOCHS << 32)
+}
+
+/// Raises the version floor of an existing strong bucket: the number above which new versions start.
+pub(super) async fn raise(
+    client: &Client,
+    name: &str,
+    version_floor: Option<u64>,
+) -> Result<BucketInfo, Failure> {
+    let changes = BucketOptions {
+        version_floor,
+        ..BucketOptions::default()
+    };
+    client
+        .admin()
+        .set_bucket(name, changes.into())
+        .await
+        .map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message = format!(
+                "bucket {name} was not restored, because its version numbers could not be \
+                 advanced past those in the backup: {failure}"
+            );
+            failure
+        })
+}
+
+/// Returns the options that create a bucket with these settings. Strong buckets take no quorum or
+/// sibling options.
+pub(super) fn options(info: &BucketInfo) -> BucketOptions {
+    let common = BucketOptions {
+        n: Some(info.n),
+        mode: Some(info.mode),
+        sorted: Some(info.sorted),
+        feed_ms: Some(info.feed_ms),
+        ttl_ms: Some(info.ttl_ms),
+        value_bytes_max: Some(info.value_bytes_max),
+        version_floor: info.version_floor,
+        ..BucketOptions::default()
+    };
+    if info.mode == Mode::Strong {
+        return common;
+    }
+    BucketOptions {
+        r: Some(info.r),
+        w: Some(info.w),
+        pr: Some(info.pr),
+        pw: Some(info.pw),
+        sloppy: Some(info.sloppy),
+        siblings_warn: Some(info.siblings_warn),
+        siblings_max: Some(info.siblings_max),
+        ..common
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_floor_covers_the_epochs_of_the_backup_and_has_a_margin_only_in_another_cluster() {
+        let bound = |incarnation, epoch: u64| VersionBound {
+            incarnation,
+            lead: epoch << 32,
+        };
+        let backup = BucketInfo {
+            version_bound: Some(bound(1, 1_000)),
+            ..BucketInfo::default()
+        };
+        assert_eq!(floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
+        assert_eq!(
+            floor_above(&backup, bound(1, 5_000), 7),
+            (5_000 << 32) + 7_000
+        );
+    }
+}

@@ -1,0 +1,219 @@
+//! Restore requests in every mode: beyond the limits, repeated, and concurrent with each other.
+
+use bytes::Bytes;
+use quorate_sim::{Options, options::SiteOptions, story::Story};
+use quorate_wire::{
+    BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
+    Request, Response, Restore, RestoredSibling, WriteRequest,
+};
+
+const BUCKET: &str = "restored";
+const TIMEOUT_MS: u32 = 5_000;
+const EVENTUAL_MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Document];
+
+/// A cluster with one key, in a bucket whose limits every restored value exceeds.
+struct Key {
+    story: Story,
+    mode: Mode,
+    bucket_id: u64,
+    requests: u128,
+}
+
+impl Key {
+    fn new(mode: Mode, options: Options) -> Self {
+        let mut story = Story::with(options);
+        let siblings = (mode != Mode::Strong).then_some(2);
+        let create = BucketChange::Create(BucketOptions {
+            mode: Some(mode),
+            value_bytes_max: Some(2),
+            siblings_max: siblings,
+            siblings_warn: siblings,
+            ..BucketOptions::default()
+        });
+        let show = BucketRequest::Show {
+            name: BUCKET.to_owned(),
+        };
+        let [_, shown] = [create.of(BUCKET), show].map(|request| {
+            let serial = story.start_bucket(0, request);
+            story.hear_bucket(serial).expect("the cluster is calm")
+        });
+        story.wait(3_000);
+        Self {
+            story,
+            mode,
+            bucket_id: shown.id.unwrap(),
+            requests: 0,
+        }
+    }
+
+    /// Returns the restore of a backup whose values all derive from `number`.
+    fn request(&mut self, number: u32, context: Option<Bytes>) -> WriteRequest {
+        let others = (1..4).map(|n| Bytes::from((number + n).to_string()));
+        let mut restore = Restore {
+            bucket_id: self.bucket_id,
+            ..Restore::default()
+        };
+        let mut value = number.to_string();
+        if self.mode == Mode::Siblings {
+            restore.siblings = others
+                .map(|value| RestoredSibling {
+                    value,
+                    ..RestoredSibling::default()
+                })
+                .collect();
+        } else if self.mode == Mode::Document {
+            value = format!(r#"{{"{number}":null,"a":{{"b":{number}}}}}"#);
+            restore.conflicts = Conflicts::from(
+                ["/a", "/a/b"].map(|path| (path.to_owned(), others.clone().collect())),
+            );
+        }
+        self.requests += 1;
+        WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: "k".into(),
+            value: Some(value.into()),
+            context,
+            op_id: Bytes::copy_from_slice(&self.requests.to_be_bytes()),
+            timeout_ms: TIMEOUT_MS,
+            restore: Some(Box::new(restore)),
+            ..WriteRequest::default()
+        }
+    }
+
+    fn send(&mut self, node: usize, request: Request) -> Result<(), ErrorCode> {
+        let response = self
+            .story
+            .ask(node, request, TIMEOUT_MS)
+            .expect("a response");
+        if let Response::Error(error) = response {
+            Err(error.code)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn restore(
+        &mut self,
+        node: usize,
+        number: u32,
+        context: Option<Bytes>,
+    ) -> Result<(), ErrorCode> {
+        let request = self.request(number, context);
+        self.send(node, Request::Restore(request))
+    }
+
+    fn get(&mut self, node: usize) -> GetReply {
+        let get = GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: "k".into(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        };
+        let response = self.story.ask(node, Request::Get(get), TIMEOUT_MS);
+        let Some(Response::Got(got)) = response else {
+            panic!("{response:?}")
+        };
+        got
+    }
+
+    /// Asserts that the key has exactly the values of a backup, and returns its context.
+    #[track_caller]
+    fn expect(&mut self, node: usize, number: u32) -> Option<Bytes> {
+        let got = self.get(node);
+        let wanted = self.request(number, None);
+        let restore = wanted.restore.unwrap();
+        assert_eq!(got.siblings[0].conflicts, restore.conflicts);
+        let mut values: Vec<_> = got
+            .siblings
+            .into_iter()
+            .filter_map(|held| held.value)
+            .collect();
+        values.sort();
+        let others = restore.siblings.into_iter().map(|other| other.value);
+        assert_eq!(
+            values,
+            wanted.value.into_iter().chain(others).collect::<Vec<_>>(),
+            "{}",
+            self.mode
+        );
+        got.context
+    }
+}
+
+#[test]
+fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
+    for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
+        let mut key = Key::new(
+            mode,
+            Options {
+                nodes: 5,
+                ..Options::calm(1)
+            },
+        );
+        let mut first = key.request(100, None);
+        assert_eq!(
+            key.send(0, Request::Put(first.clone())),
+            Err(ErrorCode::InvalidArgument)
+        );
+        key.bucket_id += 1;
+        assert_eq!(key.restore(0, 100, None), Err(ErrorCode::UnknownBucket));
+        key.bucket_id -= 1;
+        for node in 0..5 {
+            key.send(node, Request::Restore(first.clone())).unwrap();
+            first.resent = true;
+        }
+        let old = key.expect(1, 100);
+        key.restore(2, 200, old.clone()).unwrap();
+        for (number, stale) in [(100, None), (300, None), (300, old)] {
+            assert_eq!(
+                key.restore(3, number, stale),
+                Err(ErrorCode::Conflict),
+                "{mode}"
+            );
+        }
+        let context = key.expect(4, 200);
+        let delete = WriteRequest {
+            value: None,
+            restore: None,
+            ..key.request(0, context)
+        };
+        key.send(0, Request::Delete(delete)).unwrap();
+        let _ = key.send(1, Request::Restore(first));
+        let deleted = key.get(2);
+        assert_eq!(deleted.siblings, [], "a late attempt brings nothing back");
+        key.restore(3, 100, deleted.context).unwrap();
+        key.story.wait(1_000);
+        key.expect(4, 100);
+        key.story.end();
+    }
+}
+
+#[test]
+fn equal_restores_on_both_sides_of_a_partition_count_once() {
+    for mode in EVENTUAL_MODES {
+        let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
+        let mut key = Key::new(
+            mode,
+            Options {
+                nodes: 6,
+                sites,
+                ..Options::calm(2)
+            },
+        );
+        for number in [100, 200] {
+            key.story.world.cut_site(0, true, true);
+            for node in [0, 3] {
+                let context = key.get(node).context;
+                key.restore(node, number, context).unwrap();
+            }
+            key.story.world.network.restore_links();
+            key.story.wait(30_000);
+            assert_eq!(
+                key.expect(0, number),
+                key.expect(3, number),
+                "the sites have merged"
+            );
+        }
+        key.story.end();
+    }
+}
