@@ -227,7 +227,8 @@ fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
 
 #[test]
 fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
-    let dev = Dev::shared_with("partly --mode lww");
+    let dev = Dev::shared();
+    dev.ok(&words("bucket create partly --mode lww"));
     let keys = ["a", "ab", "b1", "b2", "new"];
     let values = || keys.map(|key| dev.run(&["get", "partly", key]).values().concat());
     for key in &keys[..4] {
