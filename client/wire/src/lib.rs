@@ -53,6 +53,7 @@ mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
+pub mod upgrade;
 pub mod version;
 mod words;
 
