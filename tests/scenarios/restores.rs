@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, story::Story};
 use quorate_wire::{
     BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
-    Request, Response, Restore, RestoredSibling, WriteRequest,
+    Request, Response, Restore, RestoredSibling, WriteGuard, WriteRequest,
 };
 
 const BUCKET: &str = "restored";
@@ -49,10 +49,7 @@ impl Key {
     /// Returns the restore of a backup whose values all derive from `number`.
     fn request(&mut self, number: u32, context: Option<Bytes>) -> WriteRequest {
         let others = (1..4).map(|n| Bytes::from((number + n).to_string()));
-        let mut restore = Restore {
-            bucket_id: self.bucket_id,
-            ..Restore::default()
-        };
+        let mut restore = Restore::default();
         let mut value = number.to_string();
         if self.mode == Mode::Siblings {
             restore.siblings = others
@@ -75,6 +72,7 @@ impl Key {
             context,
             op_id: Bytes::copy_from_slice(&self.requests.to_be_bytes()),
             timeout_ms: TIMEOUT_MS,
+            guard: Some(WriteGuard::BucketId(self.bucket_id)),
             restore: Some(Box::new(restore)),
             ..WriteRequest::default()
         }

@@ -5,12 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Conflicts, ContentType};
 
-/// Where a key is restored, and what it holds besides the `value` of the request.
+/// What a restored key holds besides the `value` of the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
-    /// The [id](crate::BucketInfo::id) that the bucket must have.
-    pub bucket_id: u64,
     /// When the whole restore began, in Unix milliseconds of cluster time; the present if absent. In
     /// last-write-wins and document buckets, concurrent writes since then win over the restored values.
     pub began_ms: Option<u64>,

@@ -13,10 +13,12 @@ use super::{
     held::{Held, encode_record},
     job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
+    size::check_record_size,
 };
 use crate::{
     model::versions::{
         Admission, Coordinated, OpId, VersionSet, VersionWrite,
+        counter::Answer,
         mode::{
             Effect, document, lww,
             restore::{self, Restoration, Shape},
@@ -82,6 +84,7 @@ impl Replica {
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
         // A delta would lack the operation ids of all but the first value of a restore.
         let has_one_op = intent.restoration.is_none();
+        let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
                 dot,
@@ -96,10 +99,13 @@ impl Replica {
                     .map(|before| version_set.since(before, &named));
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
-                entry.latest = encode_record(&location.key, version_set, suspect);
-                let Held::Present(stored) = &entry.latest else {
-                    unreachable!("just put there")
+                let new = encode_record(&location.key, version_set, suspect);
+                let Held::Present(stored) = &new else {
+                    unreachable!("just encoded")
                 };
+                // A rejected increment has never left this node, so it needs no tracking.
+                check_record_size(&location.key, seen, stored, bytes_max, now_ms)
+                    .inspect_err(|_| self.record_increment_outcome(dot, Answer::Acknowledged))?;
                 let done = Done::Coordinated {
                     dot: Some(dot),
                     changes: count,
@@ -109,6 +115,7 @@ impl Replica {
                         format::encode_delta(&location.key, delta, stored.bytes.len())
                     }),
                 };
+                entry.latest = new;
                 Ok((done, Waits::ForNextWrite))
             }
             Coordinated::AlreadyApplied => {

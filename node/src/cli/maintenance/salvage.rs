@@ -330,7 +330,7 @@ async fn put(
         .bucket(bucket(row))
         .await
         .map_err(tools::body)?;
-    let mode = info.mode;
+    let (client, mode) = (&tools::planned_for(client, &info), info.mode);
     let put = match mode {
         Mode::Document => return put_document(client, &info, row, version).await,
         Mode::Counter => client

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX,
-};
+use quorate_wire::{Condition, ErrorBody, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX};
 
 use super::{Arrival, CommonParts, ValidWrite, invalid, validate_eventual, validate_strong};
 use crate::{
@@ -27,24 +25,19 @@ pub(super) fn check_request(
     request: &mut WriteRequest,
     arrival: Arrival,
 ) -> Result<(), ErrorBody> {
-    let restore = match (arrival, &request.restore) {
-        (Arrival::Restore, Some(restore)) => restore,
+    match (arrival, &request.restore) {
+        (Arrival::Restore, Some(_)) => {}
         (Arrival::Restore, None) | (Arrival::Put | Arrival::Delete, Some(_)) => {
             return Err(invalid(
                 "the field `restore` is required in a restore, and invalid in other writes",
             ));
         }
         (Arrival::Put | Arrival::Delete, None) | (Arrival::Forwarded { .. }, _) => return Ok(()),
-    };
+    }
     RESTORE.require(cx.cluster.version())?;
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
-    if bucket.id.0 != restore.bucket_id {
-        let message = format!(
-            "bucket {:?} was swapped, or dropped and recreated, during the restore; nothing was applied \
-             to its new contents. Repeat the command",
-            request.bucket
-        );
-        return Err(ErrorBody::new(ErrorCode::UnknownBucket, message));
+    if request.guard.is_none() {
+        return Err(invalid("a restore needs a guard with the id of its bucket"));
     }
     let is_conditional = request.condition != Condition::None || request.if_version.is_some();
     if request.value.is_none()

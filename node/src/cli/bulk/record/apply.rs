@@ -12,10 +12,7 @@ use quorate_wire::{
     frame::VALUE_BYTES_MAX,
 };
 
-use super::{
-    line::{BulkRecord, BulkSibling},
-    pages::bucket_id,
-};
+use super::line::{BulkRecord, BulkSibling};
 use crate::cli::{
     bulk::{batcher::Batchers, retry::Attempts, tally::BulkTally},
     failure::Failure,
@@ -361,12 +358,12 @@ pub(crate) fn restore_request(
         content_type: other.content_type.clone(),
     });
     let restore = Restore {
-        bucket_id: bucket_id(bucket)?.0,
         began_ms: began.map(|began| began.ms),
         siblings: siblings.collect(),
         conflicts: first.conflicts.clone(),
     };
-    let request = tools::restore(put(client, bucket, &record.key, first), restore);
+    let client = tools::planned_for(client, bucket);
+    let request = tools::restore(put(&client, bucket, &record.key, first), restore);
     Ok(if is_large(record) {
         request.timeout(LARGE_KEY_TIMEOUT)
     } else {
