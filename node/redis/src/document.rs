@@ -25,6 +25,21 @@ pub(crate) fn decode(json: &Bytes) -> Option<Value> {
     Some(Value::Hash(fields.collect()))
 }
 
+/// Returns the document for a hash of UTF-8 text, or for a string that is a JSON object.
+pub(crate) fn encode(value: &Value) -> Option<Bytes> {
+    match value {
+        Value::Hash(hash) => {
+            let fields = hash
+                .iter()
+                .map(|(name, text)| str::from_utf8(name).ok().zip(str::from_utf8(text).ok()));
+            let fields: BTreeMap<_, _> = fields.collect::<Option<_>>()?;
+            serde_json::to_vec(&fields).ok().map(Bytes::from)
+        }
+        Value::String(json) => decode(json).map(|_| json.clone()),
+        Value::Set(_) | Value::Sorted(_) | Value::List(_) => None,
+    }
+}
+
 /// Refuses a step that a document cannot take. `name` is that of its command.
 pub(crate) fn check(name: &str, step: &KeyCommand) -> Result<(), Reply> {
     if !step.writes {

@@ -21,12 +21,12 @@ use crate::cli::{examples::examples, failure::Failure, terminal::output::Out};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
-    /// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
         "import prices prices.jsonl --key id --swap",
         "import orders orders.jsonl --key customer --sort date",
+        "import drafts drafts.jsonl --key page --sort revision --sort-width 10",
         "import default dynamodb.json.gz --key /Item/id/S",
         "import default cities.csv --key id --number latitude",
         "import default pairs.tsv --format tsv",

@@ -28,8 +28,8 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(
     File::open(dir)?.sync_all()
 }
 
-/// Returns the directory for the shell's history, `--context last` and the checkpoints of loads. Creates it
-/// if necessary.
+/// Returns the directory for the shell's history, `--context last` and the checkpoints of restores. Creates
+/// it if necessary.
 pub(crate) fn state_dir() -> Option<PathBuf> {
     let state = env::var_os("XDG_STATE_HOME").filter(|path| !path.is_empty());
     let state = state.map(PathBuf::from);

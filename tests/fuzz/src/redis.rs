@@ -67,6 +67,7 @@ pub(crate) fn rdb(input: &[u8]) -> Option<()> {
         let target = Target {
             database: 0,
             is_sorted,
+            is_document: false,
             value_bytes_max: BYTES_MAX,
             now_ms: NOW_MS,
         };

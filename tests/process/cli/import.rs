@@ -6,7 +6,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, Ended, ended, words};
+use quorate_harness::{Dev, Ended, ended, output::lines, words};
 use serde_json::json;
 
 const SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");
@@ -57,6 +57,8 @@ fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
         };
         dev.ok(&["bucket", "create", mode, "--mode", mode]);
         assert_eq!(again(), None);
+        dev.ok(&["put", mode, "price", "11"]);
+        again();
         for _ in 0..2 {
             dev.ok(&["delete", mode, "price"]);
             again();
@@ -101,6 +103,7 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
             b"id\tcity\n7\tOslo\n",
             "no column",
         ),
+        (&["formats", "--key=id"], b"{\n  \"id\": 1\n}\n", "jq -c"),
         (&["formats"], b"PK\x03\x04\0\tx\n", "not UTF-8 text"),
         (&["formats"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {
@@ -123,6 +126,57 @@ fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
         assert_eq!([&done["imported"], &done["failed"]], [2, 2], "{done}");
         let short = dev.ok(&["get", format, "2"]);
         assert_eq!(short.values(), [r#"{"city":"Rome","id":"2","zip":""}"#]);
+    }
+}
+
+#[test]
+fn doubtful_rows_get_a_warning_with_their_line() {
+    let dev = Dev::shared();
+    dev.ok(&words("bucket create doubts --sorted"));
+    for (format, table, warning) in [
+        ("csv", "k,s,v\na,9,x\na,10,x\n", "--sort-width"),
+        ("csv", "k,s,v\na,1,x\na,2\n", "fewer columns"),
+        ("csv", "k,s,v\na,1,x\na,2,\"x\na,3,5\"\n", "stray quotes"),
+        ("tsv", "k\ts\na\tb\na\t\"c\"\n", "no quoting"),
+    ] {
+        let line = format!("import doubts - --key k --sort s --format {format}");
+        let output = dev.feed(&words(&line), table.as_bytes());
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && said.contains("line 3") && said.contains(warning),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn padded_sort_keys_are_listed_in_numeric_order() {
+    let dev = Dev::shared();
+    dev.ok(&words("bucket create revisions --sorted"));
+    let input = [10, -2, 9, 100].map(|n| json!({ "k": "a", "n": n }).to_string());
+    let args = words("revisions --key k --sort n --sort-width 2");
+    let done = import(&dev, &args, input.join("\n").as_bytes());
+    assert_eq!(done.json["errors"][0]["line"], 4);
+    let items = lines(&dev, "items revisions a");
+    let sorts: Vec<_> = items.iter().map(|item| &item["sort"]).collect();
+    assert_eq!(sorts, ["-97~", "09", "10"]);
+}
+
+#[test]
+fn hashes_of_a_snapshot_become_documents() {
+    let dev = Dev::shared();
+    for (bucket, option) in [("hashes", ""), ("sorted-hashes", " --sorted")] {
+        dev.ok(&words(&format!(
+            "bucket create {bucket} --mode document{option}"
+        )));
+        let Ended { exit, json } = import(&dev, &[bucket], SNAPSHOT);
+        assert_eq!([&json["imported"], &json["failed"]], [2, 0], "{json}");
+        assert!(
+            exit == 2 && json.to_string().contains("not_document"),
+            "{json}"
+        );
+        let got = dev.output(&["get", bucket, "hash:small", "--value"]);
+        assert_eq!(ended(&got).json, json!({ "born": "1815", "name": "Ada" }));
     }
 }
 

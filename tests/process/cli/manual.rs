@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use quorate_harness::quorate;
+use quorate_harness::{quorate, run_in, words};
 
 /// The output of a command that must succeed.
 fn said(args: &[&str]) -> String {
@@ -37,6 +37,7 @@ fn the_manual_and_the_completions_know_every_command() {
         let help = said(&args);
         assert!(help.contains("\nMaintenance:\n  repair "), "{help}");
     }
+    assert!(said(&["import", "--help"]).contains("If an import is interrupted"));
     let help = said(&["get", "--help"]);
     assert!(
         help.contains("Examples:\n  quorate get default cart\n"),
@@ -136,6 +137,13 @@ fn git_is_kept_from_keys() {
         (rules("pki"), rules("n1/tls")),
         ("*\n".into(), "*\n".into())
     );
+    fs::remove_file(dir.path().join("n1/tls/ca.pem")).unwrap();
+    let again = run_in(
+        dir.path(),
+        &words("tls node --ca pki --host h --out n1/tls"),
+    );
+    assert!(again.json.to_string().contains("tls renew"), "{again:?}");
+    assert!(!dir.path().join("n1/tls/ca.pem").exists());
     // An existing directory may be a whole repository, so only the new files are ignored.
     make("tls client --ca pki --role read --out .");
     assert_eq!(rules("."), "/*.key\n/*.pem\n");

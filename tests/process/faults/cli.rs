@@ -10,5 +10,6 @@ mod hardship;
 mod loads;
 mod lock;
 mod process;
+mod repeats;
 mod stolen;
 mod swap;

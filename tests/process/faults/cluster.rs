@@ -5,6 +5,7 @@ mod directories;
 mod examples;
 mod late;
 mod library;
+mod linearizability;
 mod many_keys;
 mod mirror;
 mod moving;

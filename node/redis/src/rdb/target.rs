@@ -14,6 +14,7 @@ use super::{
     values::Element,
 };
 use crate::{
+    document,
     plan::{FIELD, MEMBER},
     value::Value,
 };
@@ -31,6 +32,8 @@ pub enum Obstacle {
     FieldExpiry,
     /// The value is a list or a sorted set, and the bucket is sorted.
     Ordered,
+    /// The bucket stores documents, and the value cannot become one.
+    NotDocument,
     /// The value exceeds the bucket's limits. In a sorted bucket, the fields and members that fit do move.
     TooLarge,
     /// The key is empty or too long.
@@ -59,6 +62,8 @@ pub struct Target {
     pub database: u16,
     /// True if the bucket stores each field and member as an item.
     pub is_sorted: bool,
+    /// True if the bucket stores each hash as a JSON document.
+    pub is_document: bool,
     /// The bucket's limit for a value.
     pub value_bytes_max: usize,
     /// Keys that expire by this time, in Unix milliseconds, do not move.
@@ -89,6 +94,7 @@ impl Target {
         reader.elements(&mut |element| {
             let added = match element {
                 Element::Field(_, _, expires_at_ms) if self.has_passed(expires_at_ms) => return,
+                Element::Field(_, _, Some(_)) if self.is_document => Err(Obstacle::NotDocument),
                 Element::Field(name, value, expires_at_ms) if self.is_sorted => self
                     .item(key, [FIELD, &name], value, expires_at_ms)
                     .map(&mut write),
@@ -115,7 +121,14 @@ impl Target {
             return Ok(Some(Obstacle::Expired));
         }
         if let (None, Some(value)) = (obstacle, whole.value) {
-            let value = value.encode();
+            let encoded = if self.is_document {
+                document::encode(&value)
+            } else {
+                Some(value.encode())
+            };
+            let Some(value) = encoded else {
+                return Ok(Some(Obstacle::NotDocument));
+            };
             if value.len() > self.value_bytes_max {
                 return Ok(Some(Obstacle::TooLarge));
             }

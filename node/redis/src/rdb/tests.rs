@@ -21,6 +21,7 @@ const YEAR_2100: u64 = 4_102_444_800_000;
 const PLAIN: Target = Target {
     database: 0,
     is_sorted: false,
+    is_document: false,
     value_bytes_max: 1 << 20,
     now_ms: YEAR_2100 - 1,
 };

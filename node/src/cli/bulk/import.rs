@@ -5,33 +5,32 @@
 //!
 //! Lines are distributed over workers by key, so lines with the same key are written in order. The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
-//! earlier writes. It skips those before the checkpoint of an interrupted import of the same file.
-//! After success, every key has the value of its last
-//! line. Concurrent writes of other clients stay as siblings. In a bucket with a time to live, a
-//! repeated import writes every line again, which renews it.
+//! earlier writes. It skips no line, because the bucket may have changed since an interrupted run.
+//! After success, every key has the value of its last line. Concurrent writes of other clients may stay as
+//! siblings. In a bucket with a time to live, a repeated import writes every line again, which renews it.
 //!
 //! The keys of a snapshot of Redis are written like the lines of an export.
 
 mod count;
 mod left_out;
 mod lines;
+mod numbers;
 mod snapshot;
 mod sniff;
 mod swap;
+mod text;
 mod worker;
 
 use std::{
     collections::HashSet,
     fs::File,
     io::{BufRead, BufReader, Seek as _},
-    iter,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use quorate_client::Client;
@@ -73,17 +72,18 @@ const LINE_BYTES_MAX: usize = 8 << 20;
 const RESUME: &str = "import the same lines again. Until the import completes, some keys may have \
     only some of their siblings";
 
-/// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
+/// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
 ///
-/// In a bucket of counters, a line sets its counter. With --key, the count is the only other column.
-/// In a bucket of documents, each value must be a JSON object.
+/// Each line replaces the values of its key, including those from earlier lines. In a counter bucket, a line
+/// sets its counter; with --key, the count must be the only other column. In a document bucket, each value
+/// must be a JSON object or a Redis hash. The file may be compressed with gzip.
 ///
-/// A snapshot of Redis or Valkey (dump.rdb) is recognised, and checked before anything is written. Its keys
-/// keep their types and expiry. The import names what it leaves out, such as streams, and then exits with 2.
+/// A Redis or Valkey snapshot (dump.rdb) is checked before anything is written. Its keys keep their types and
+/// expiry times. The import lists what it skips, such as streams, and then exits with code 2.
 ///
-/// If the import of a file is interrupted, the same command goes on where it was.
+/// If an import is interrupted, repeat the command. It checks every line against the bucket again.
 ///
-/// While replicas are down, the import retries a line without end. Full disks end the import after a
+/// While replicas are down, the import retries indefinitely. Full disks end the import after a
 /// minute without progress. Use --timeout to set a limit for each line instead.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportArgs {
@@ -100,9 +100,13 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     key: Option<String>,
     /// The field, JSON pointer or column that contains the sort key, for a sorted bucket. Sort keys
-    /// are compared byte by byte, so pad numbers to the same width.
+    /// are compared byte by byte, so use --sort-width for numbers.
     #[arg(long, requires = "key")]
     sort: Option<String>,
+    /// Keep numeric sort keys in numeric order, by padding them with zeros to this many digits before
+    /// the decimal point.
+    #[arg(long, value_name = "DIGITS", requires = "sort", value_parser = clap::value_parser!(u8).range(1..))]
+    sort_width: Option<u8>,
     /// Store this csv or tsv column as a number instead of a string; may be given several times.
     /// Empty cells become null, and rows with a non-numeric value are rejected.
     #[arg(long, value_name = "COLUMN", requires = "key")]
@@ -194,11 +198,11 @@ impl ImportArgs {
         let path = self.file.clone();
         let opened = in_thread(move || {
             let (input, file) = open_input(&path)?;
-            let mut input = unzipped(input)?;
-            input.fill_buf()?;
-            Ok::<_, Failure>((input, file))
+            let version = file_version(file.as_ref());
+            Ok::<_, Failure>((unzipped(input)?, file, version))
         });
-        let (mut input, file) = opened.await??;
+        let (mut input, file, version) = opened.await??;
+        let watched = file.as_ref().map(File::try_clone).transpose()?;
         let run = ImportRun {
             args: self,
             client,
@@ -208,11 +212,18 @@ impl ImportArgs {
             tally: Arc::default(),
             lines_read: Arc::default(),
         };
-        if self.is_snapshot(input.fill_buf()?)? {
-            run.snapshot(input, file).await
+        let report = if self.is_snapshot(input.fill_buf()?)? {
+            run.snapshot(input, file).await?
         } else {
-            run.lines(input, file).await
+            run.lines(input, file).await?
+        };
+        if file_version(watched.as_ref()) != version {
+            return Err(Failure::usage(
+                "the file has changed during the import, so parts of different versions may have \
+                 been loaded; repeat the command when the file is complete",
+            ));
         }
+        Ok(report)
     }
 
     fn is_named_like_snapshot(&self) -> bool {
@@ -272,6 +283,10 @@ impl ImportArgs {
                  it is a header, select the key column with --key COLUMN. If it is a key and a \
                  value, use --format tsv"
             }
+            (LineFormat::Jsonl, _) if sniff::is_pretty_json(begin) => {
+                "the input is pretty-printed JSON; nothing was imported. Convert it to one object \
+                 per line with `jq -c .`, or with `jq -c '.[]'` if it is an array"
+            }
             (LineFormat::Jsonl, None) if !looks_like_export(begin) => {
                 "the input was not written by `quorate export`; use --key FIELD to select the \
                  field that contains the key"
@@ -285,6 +300,12 @@ impl ImportArgs {
         };
         Err(Failure::usage(problem))
     }
+}
+
+/// Returns the size and modification time of an open file.
+fn file_version(file: Option<&File>) -> Option<(u64, SystemTime)> {
+    let about = file?.metadata().ok()?;
+    Some((about.len(), about.modified().ok()?))
 }
 
 /// Returns the input, and its file if that can be read again.
@@ -312,6 +333,7 @@ impl ImportRun<'_> {
             format: self.args.format(input.fill_buf()?)?,
             field: self.args.key.clone(),
             sort: self.args.sort.clone(),
+            sort_width: self.args.sort_width,
             numbers: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
@@ -322,20 +344,10 @@ impl ImportRun<'_> {
             lines.bytes_max =
                 6 * Limits::default().siblings_bytes(self.bucket.siblings_max) + (1 << 20);
         }
-        let about = file.as_ref().and_then(|file| file.metadata().ok());
-        let size = about.as_ref().map(std::fs::Metadata::len);
-        // With a ttl, each import renews all its keys.
-        let is_renewal = source == LineSource::Values && self.bucket.ttl_ms > 0;
-        let input_name = about.filter(|_| !is_renewal).map(|file| {
-            format!(
-                "{:?}",
-                (&lines, file.ino(), size, file.ctime(), file.ctime_nsec())
-            )
-        });
+        let size = file_version(file.as_ref()).map(|(size, _)| size);
         let lines = lines.read(input);
         let part = move || Some((file.as_ref()?.stream_position().ok()?, size?));
-        self.write(lines, source, input_name.as_deref(), part)
-            .await?;
+        self.write(lines, source, part).await?;
         Ok(self.report_lines())
     }
 
@@ -358,8 +370,7 @@ impl ImportRun<'_> {
         let start = RestoreStart::ask(self.client, Instant::now(), self.retry_for).await?;
         let database = self.args.db.unwrap_or(0);
         let (lines, left_out) = file.clone().read(database, &self.bucket, start);
-        // A checkpoint would be wrong: the numbers of the keys shift when some expire.
-        self.write(lines, LineSource::Snapshot, None, move || file.progress())
+        self.write(lines, LineSource::Snapshot, move || file.progress())
             .await?;
         Ok(self.report_snapshot(left_out.await?))
     }
@@ -378,13 +389,13 @@ impl ImportRun<'_> {
         &self,
         lines: mpsc::Receiver<LineResult>,
         source: LineSource,
-        input_name: Option<&str>,
         part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Result<(), Failure> {
         let client = self.client;
         let tally = &self.tally;
         let unit = self.unit(source);
-        let checkpoint = Checkpoint::open(client, &self.bucket, input_name).await;
+        // The bucket will no longer hold only what an interrupted restore has written.
+        Checkpoint::open(client, &self.bucket, None).await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress = ProgressTask::start(tally.clone(), unit, move || {
             // Thousands of lines are read before they are written, and their bytes must not count yet.
@@ -406,7 +417,6 @@ impl ImportRun<'_> {
                 .collect(),
             self.retry_for,
             tally.clone(),
-            checkpoint,
         ));
         let stuck = stuck_on_full_disks(client, tally, RESUME);
         let ended = tokio::select! {
@@ -422,7 +432,6 @@ impl ImportRun<'_> {
             }
             failure
         })?;
-        Checkpoint::finish(iter::once(&worker.checkpoint));
         still_exists(client, &self.bucket).await
     }
 
@@ -460,17 +469,6 @@ impl ImportRun<'_> {
             } else {
                 seen.contains(&hash)
             };
-            worker
-                .checkpoint
-                .confirm(self.client, &self.bucket.name, &line.key)
-                .await;
-            if !worker.checkpoint.begin(line.number) {
-                self.tally.done(1);
-                if repeats_key {
-                    self.tally.replaced();
-                }
-                continue;
-            }
             let kib = LINES_KIB.min(line.kib());
             // This cannot fail: the semaphore is never closed, and no line asks for more than it has.
             let Ok(room) = room.clone().acquire_many_owned(kib).await else {

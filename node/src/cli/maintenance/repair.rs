@@ -96,6 +96,21 @@ fn missing(reply: &RepairReport) -> Vec<String> {
     silent(reply).chain(undone).collect()
 }
 
+/// Marks the pairs as not done whose last comparison is older than `age`, and returns whether there were any.
+/// A node that has missed the request, or has restarted since, reports that it has nothing left to do.
+fn discard_earlier_comparisons(reply: &mut RepairReport, age: Duration) -> bool {
+    let mut found = false;
+    for pair in &mut reply.pairs {
+        if pair
+            .agreed_ms_ago
+            .is_none_or(|ms| Duration::from_millis(ms) > age)
+        {
+            found |= std::mem::take(&mut pair.done);
+        }
+    }
+    found
+}
+
 fn late(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     let message = format!("{what}: {}", reasons.join("; "));
     let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
@@ -110,7 +125,8 @@ impl RepairArgs {
         timeout: Option<Duration>,
         out: &mut Out,
     ) -> Result<(), Failure> {
-        let until = Instant::now() + timeout.unwrap_or(WAIT_REPAIR);
+        let began = Instant::now();
+        let until = began + timeout.unwrap_or(WAIT_REPAIR);
         let mut told = WaitNotes::default();
         let bucket = self.bucket.as_deref();
         let mut reply = ask(client, bucket, true).await?;
@@ -122,6 +138,7 @@ impl RepairArgs {
             });
         }
         loop {
+            let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
             let missing = missing(&reply);
             if missing.is_empty() {
                 return out.answer(SyncView::new(&reply), || lines(&reply));
@@ -135,7 +152,7 @@ impl RepairArgs {
             }
             told.waits_for(&missing);
             tokio::time::sleep(LOOK_EVERY).await;
-            reply = ask(client, bucket, false).await?;
+            reply = ask(client, bucket, must_ask_again).await?;
         }
     }
 }
@@ -167,9 +184,11 @@ pub(crate) async fn wait_converged(
         if let Ok(reply) = &mut reply
             && wait.is_over(reply, sent, began.elapsed())
         {
-            let node = rebuilding(client).await.ok().flatten();
-            reply.converged = node.is_none();
-            reply.reasons = Vec::from_iter(node.map(|node| format!("{node} is rebuilding")));
+            reply.reasons = match rebuilding(client).await {
+                Ok(node) => Vec::from_iter(node.map(|node| format!("{node} is rebuilding"))),
+                Err(failure) => vec![format!("cannot check for rebuilding nodes: {failure}")],
+            };
+            reply.converged = reply.reasons.is_empty();
         }
         let now = Instant::now();
         match reply {
@@ -187,5 +206,27 @@ pub(crate) async fn wait_converged(
             Err(_) => {}
         }
         tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_comparison_after_the_start_of_the_command_counts() {
+        for (agreed_ms_ago, counts) in [(None, false), (Some(1_001), false), (Some(999), true)] {
+            let pair = PairStatus {
+                done: true,
+                agreed_ms_ago,
+                ..PairStatus::default()
+            };
+            let mut reply = RepairReport {
+                pairs: vec![pair],
+                ..RepairReport::default()
+            };
+            let asks_again = discard_earlier_comparisons(&mut reply, Duration::from_secs(1));
+            assert_eq!((missing(&reply).is_empty(), asks_again), (counts, !counts));
+        }
     }
 }

@@ -213,7 +213,8 @@ pub(crate) fn create_ca(
     let (id, secret) = random.split_at(16);
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = self_signed(&format!("Quorate cluster {name}"), &key, expires)?;
-    make_private(out)?;
+    let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_KEY, "cluster.key"];
+    make_private(out, &files)?;
     let toml = format!("id = \"{}\"\nname = {:?}\n", hex(id), name);
     write(&out.join("cluster.toml"), &toml, 0o644)?;
     write(&out.join("ca.pem"), &certificate, 0o644)?;
@@ -222,7 +223,6 @@ pub(crate) fn create_ca(
     write(&out.join(TOKEN_KEY), &signing.secret_line(), 0o600)?;
     let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public()));
     write(&out.join("cluster.key"), &shared, 0o600)?;
-    let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_KEY, "cluster.key"];
     Ok(IssuedFiles { files, expires })
 }
 
@@ -368,12 +368,12 @@ pub(crate) fn node(
     let identity = identity(authority.cluster, Role::Node, name)?;
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, hosts, &key, expires)?;
-    make_private(out)?;
+    let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
+    make_private(out, &files)?;
     write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
     write(&out.join("node.pem"), &certificate, 0o644)?;
     write(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
     write(&out.join("cluster.key"), &authority.secret, 0o600)?;
-    let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
     Ok(IssuedFiles { files, expires })
 }
 
@@ -396,11 +396,11 @@ pub(crate) fn client(
     };
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, &[], &key, expires)?;
-    make_private(out)?;
+    let files = vec!["ca.pem", "client.pem", "client.key"];
+    make_private(out, &files)?;
     write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
     write(&out.join("client.pem"), &certificate, 0o644)?;
     write(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
-    let files = vec!["ca.pem", "client.pem", "client.key"];
     Ok(IssuedFiles { files, expires })
 }
 
@@ -498,10 +498,22 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
 }
 
 /// Creates a directory for private keys, and makes git ignore it. An existing directory may be a whole
-/// repository, so git ignores only the keys and certificates in it.
-fn make_private(dir: &Path) -> Result<(), Failure> {
+/// repository, so git ignores only the keys and certificates in it. Fails if it has one of `files`.
+fn make_private(dir: &Path, files: &[&str]) -> Result<(), Failure> {
+    if let Some(file) = files.iter().find(|file| dir.join(file).exists()) {
+        return Err(Failure::usage(format!(
+            "{} already exists; nothing was written. Choose another directory, or extend an \
+             existing certificate with `quorate tls renew`",
+            dir.join(file).display()
+        )));
+    }
     let fresh = !dir.exists();
-    fs::create_dir_all(dir)?;
+    fs::create_dir_all(dir).map_err(|error| {
+        Failure::usage(format!(
+            "cannot create the directory {}: {error}",
+            dir.display()
+        ))
+    })?;
     ignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
 }
 

@@ -8,7 +8,6 @@ use std::{
 };
 
 use quorate_harness::{Dev, ended, wait_until, words};
-use serde_json::Value;
 
 const KEYS: usize = 3_000;
 
@@ -37,61 +36,36 @@ fn assert_has(dev: &Dev, bucket: &str, lines: &str) {
     );
 }
 
-/// Returns the line that the only checkpoint has reached.
-fn checkpoint(dev: &Dev) -> Option<u64> {
-    let files = fs::read_dir(dev.dir.path().join("state/quorate")).ok()?;
-    let file = files
-        .flatten()
-        .find(|file| file.file_name().to_string_lossy().starts_with("load-"))?;
-    let text = fs::read_to_string(file.path()).ok()?;
-    text.split_whitespace().nth(1)?.parse().ok()
-}
-
-/// Starts a load, and waits until it has written some lines.
+/// Starts an import into `default`, and waits until it has written its first line.
 fn begin(dev: &Dev, args: &[&str]) -> Child {
     let child = dev.command(args).stdout(Stdio::piped()).spawn().unwrap();
-    wait_until("the load has begun", || checkpoint(dev) > Some(0));
+    wait_until("the load has begun", || {
+        let bucket = dev.ok(&words("bucket show default")).json;
+        let contents = bucket["loads"]["open"]["contents"].as_str();
+        dev.run(&["get", contents.unwrap_or("default"), "0"]).exit == 0
+    });
     child
 }
 
-/// Repeats a load, and checks that it skips what is done.
-fn resume(dev: &Dev, args: &[&str]) -> Value {
-    let note = format!("resuming after {} ", checkpoint(dev).unwrap());
-    let output = dev.output(args);
+#[test]
+fn an_import_fails_if_its_file_changes() {
+    let dev = Dev::of(1);
+    fs::write(dev.dir.path().join("in"), lines(KEYS)).unwrap();
+    let child = begin(&dev, &words("import default in --concurrency 1"));
+    fs::write(dev.dir.path().join("in"), lines(1)).unwrap();
+    let failed = ended(&child.wait_with_output().unwrap());
     assert!(
-        String::from_utf8_lossy(&output.stderr).contains(&note),
-        "{output:?}"
+        failed.json.to_string().contains("has changed"),
+        "{failed:?}"
     );
-    assert_eq!(checkpoint(dev), None);
-    ended(&output).json
 }
 
 #[test]
-fn a_killed_import_resumes_and_a_killed_restore_checks_every_key_again() {
+fn a_killed_restore_checks_every_key_again() {
     let dev = Dev::start();
     let text = lines(4 * KEYS);
-    fs::write(
-        dev.dir.path().join("in"),
-        format!("0\tolder\nno tab\n{text}"),
-    )
-    .unwrap();
-    let kill_and_resume = |command: &str| {
-        let mut child = begin(&dev, &words(command));
-        child.kill().unwrap();
-        child.wait().unwrap();
-        dev.node("kill", 1);
-        dev.node("start", 1);
-        resume(&dev, &words(command))
-    };
-    let done = kill_and_resume("import default in --format tsv --concurrency 256");
-    assert_eq!(
-        [
-            &done["imported"],
-            &done["failed"],
-            &done["errors"][0]["line"]
-        ],
-        [4 * KEYS + 1, 1, 2]
-    );
+    fs::write(dev.dir.path().join("in"), &text).unwrap();
+    dev.ok(&words("import default in"));
     dev.ok(&words("backup saved"));
     // Both an export and a restore proceed in the order of the tokens.
     let exported = dev
@@ -150,7 +124,7 @@ fn an_import_goes_on_after_a_killed_node_and_a_full_disk() {
         child.kill().unwrap();
         child.wait().unwrap();
     });
-    assert_eq!(resume(&dev, &import[..5])["imported"], KEYS);
+    assert_eq!(dev.ok(&import[..5]).json["imported"], KEYS);
     assert_has(&dev, "default", &text);
 }
 
@@ -167,12 +141,12 @@ fn a_swap_changes_nothing_and_goes_on_after_kills_and_a_full_disk() {
         child.wait().unwrap();
         assert_has(&dev, "default", "old\t1");
     });
-    assert_eq!(resume(&dev, &import[..6])["swapped"], true);
+    assert_eq!(dev.ok(&import[..6]).json["swapped"], true);
     assert_has(&dev, "default", &text);
 }
 
 #[test]
-fn a_full_disk_deletes_a_cancelled_load_and_leaves_a_failed_one_open() {
+fn a_full_disk_deletes_a_cancelled_load_and_cancels_a_failed_one() {
     let dev = Dev::of(1);
     fs::write(dev.dir.path().join("in"), lines(KEYS)).unwrap();
     let mut child = begin(
@@ -194,7 +168,7 @@ fn a_full_disk_deletes_a_cancelled_load_and_leaves_a_failed_one_open() {
         assert_eq!(failed.json["swapped"], false, "{}", failed.json);
     });
     assert_has(&dev, "default", "");
-    assert!(dev.ok(&words("bucket show default")).json["loads"]["open"].is_object());
+    assert!(dev.ok(&words("bucket show default")).json["loads"]["open"].is_null());
 }
 
 #[test]

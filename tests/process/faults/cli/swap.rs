@@ -78,7 +78,7 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
 }
 
 #[test]
-fn bad_input_changes_nothing_and_a_killed_load_goes_on() {
+fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     let dev = Dev::start();
     dev.ok(&words("put default old 1"));
     write_file(&dev, "bad", 3, "{\n");
@@ -144,13 +144,12 @@ fn bad_input_changes_nothing_and_a_killed_load_goes_on() {
     wait_until("the load is open", || loads(&dev)["open"].is_object());
     import.kill().unwrap();
     import.wait().unwrap();
-    let contents = loads(&dev)["open"]["contents"].clone();
     dev.refused(5, "unavailable", &words("put default new 1"));
     dev.node("start", 3);
     assert_eq!(
         dev.ok(&swap("long")).json["kept"][0]["may_have_late_writes"],
         true
     );
-    assert_eq!(keys_in(&dev, contents.as_str().unwrap()), 1_500);
+    assert_eq!(keys_in(&dev, "default"), 1_500);
     dev.refused(6, "conflict", &words("bucket cancel-load default"));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_redis::rdb::Obstacle;
 use quorate_wire::{
-    BucketInfo,
+    BucketInfo, Mode,
     frame::VALUE_BYTES_MAX,
     name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
 };
@@ -42,6 +42,11 @@ impl Omission {
                 "ordered",
                 "lists and sorted sets, which need a bucket that is not sorted",
             ),
+            Self::Key(Obstacle::NotDocument) => (
+                "not_document",
+                "keys that a document bucket cannot store (it accepts only JSON objects, and \
+                 hashes of UTF-8 text without per-field expiry)",
+            ),
             Self::Key(Obstacle::TooLarge) => return ("too_large", too_large(bucket)),
             Self::Key(Obstacle::KeyLength) => {
                 let text = format!("keys that are empty, or longer than {KEY_BYTES_MAX} bytes");
@@ -65,7 +70,7 @@ fn too_large(bucket: &BucketInfo) -> String {
     if most < VALUE_BYTES_MAX {
         text += " (raise the limit with `quorate bucket set --value-bytes-max 4MiB`)";
     }
-    if bucket.sorted {
+    if bucket.sorted && bucket.mode != Mode::Document {
         let most = SORT_BYTES_MAX - 1;
         text = format!(
             "{text}, or members of more than {most} bytes; the other members of these keys were \

@@ -7,40 +7,41 @@
 //! column.
 //!
 //! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
-//! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines
-//! would be misread.
+//! lines are skipped. Only the lines of a table may end with CR alone. Input that is valid, but probably does
+//! not mean what it says, is imported with a warning.
 
 use std::{
     collections::BTreeSet,
-    io::{self, BufRead, BufReader, Read},
+    io::{self, BufRead, BufReader, Read as _},
     path::Path,
     time::Duration,
 };
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use quorate_core::storage::{index, json};
-use quorate_wire::{Name, TermKind};
+use quorate_core::storage::json;
+use quorate_wire::Name;
 use serde_json::json;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::{
+    numbers::{SortOrder, number, padded},
+    sniff,
+    text::{BYTE_ORDER_MARK, TableRow, TextInput},
+};
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
     failure::Failure,
+    terminal::output::note,
 };
 
 /// The number of lines that are read ahead.
 const QUEUE: usize = 1_024;
 /// The bytes that are read ahead, besides one line.
 const QUEUE_BYTES: usize = 4 << 20;
-/// The most that is read for one row of a table. A quote that is never closed would take the whole file.
-const ROW_BYTES_MAX: usize = 5 << 20;
-/// The bytes with which some editors begin UTF-8 files.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Empty lines that are appended to csv input, to detect a quote that is never closed. The parser
-/// skips them, unless an open quote makes them part of the last field.
-const TABLE_END: &str = "\n\r\r\n\n\r\r\r\n";
+/// The most bytes from which the format is detected.
+const SNIFF_BYTES: usize = 1 << 16;
 
 /// The format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -59,14 +60,13 @@ impl LineFormat {
         let begin = begin.strip_prefix(BYTE_ORDER_MARK).unwrap_or(begin);
         let begin = begin.trim_ascii_start();
         let first = begin.split(|byte| *byte == b'\n').next();
+        let name = file.to_string_lossy().to_lowercase();
+        let ending = Path::new(name.trim_end_matches(".gz")).extension();
         if first.is_some_and(is_utf16) {
             Err(utf16())
         } else if begin.starts_with(b"{") || begin.is_empty() {
             Ok(Self::Jsonl)
-        } else if file
-            .extension()
-            .is_some_and(|ending| ending.eq_ignore_ascii_case("csv"))
-        {
+        } else if ending.is_some_and(|ending| ending == "csv") {
             Ok(Self::Csv)
         } else if first.is_some_and(|line| line.contains(&b'\t')) {
             Ok(Self::Tsv)
@@ -147,6 +147,8 @@ pub(crate) struct LineReader {
     pub(crate) field: Option<String>,
     /// The field or column that contains the sort key.
     pub(crate) sort: Option<String>,
+    /// The number of digits to which numeric sort keys are padded.
+    pub(crate) sort_width: Option<u8>,
     /// The columns that contain numbers.
     pub(crate) numbers: Vec<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
@@ -161,12 +163,20 @@ pub(super) struct LineSender {
     queue: mpsc::Sender<LineResult>,
     /// The bytes that were sent since the queue was last seen empty.
     bytes: usize,
+    warnings: BTreeSet<&'static str>,
+    sort_order: SortOrder,
 }
 
 impl LineSender {
     pub(super) fn channel() -> (Self, mpsc::Receiver<LineResult>) {
         let (queue, lines) = mpsc::channel(QUEUE);
-        (Self { queue, bytes: 0 }, lines)
+        let sender = Self {
+            queue,
+            bytes: 0,
+            warnings: BTreeSet::new(),
+            sort_order: SortOrder::default(),
+        };
+        (sender, lines)
     }
 
     /// Queues a line, and blocks until there is room to read another.
@@ -185,8 +195,13 @@ impl LineSender {
         }
     }
 
-    fn send_parsed(&mut self, number: u64, parsed: Result<ImportLine, String>) {
-        self.send(Ok(parsed.map_err(|message| BadLine { number, message })));
+    /// Prints a warning, but only for the first line to which it applies.
+    fn warn(&mut self, number: u64, warning: &'static str) {
+        if self.warnings.insert(warning) {
+            note(&format!(
+                "warning: line {number}, and possibly later lines: {warning}"
+            ));
+        }
     }
 
     /// False once the import has stopped.
@@ -206,145 +221,127 @@ impl LineReader {
     pub(crate) fn read(self, input: Box<dyn BufRead + Send>) -> mpsc::Receiver<LineResult> {
         let (mut sender, lines) = LineSender::channel();
         std::thread::spawn(move || {
-            let ended = match self.format {
-                LineFormat::Csv => self.each_row(input, &mut sender),
-                LineFormat::Tsv if self.field.is_some() => self.each_row(input, &mut sender),
-                LineFormat::Jsonl | LineFormat::Tsv => self.each(input, &mut sender),
-            };
-            if let Err(error) = ended {
+            if let Err(error) = self.send_all(input, &mut sender) {
                 sender.send(Err(error));
             }
         });
         lines
     }
 
-    fn each(
+    fn send_all(
         &self,
         mut input: Box<dyn BufRead + Send>,
         sender: &mut LineSender,
     ) -> Result<(), Failure> {
-        let mut number = 0;
-        while sender.is_open() {
-            let mut line = Vec::new();
-            let length = read_line(&mut *input, &mut line, self.bytes_max)?;
-            if length == 0 {
-                return Ok(());
-            }
-            number += 1;
-            if number == 1 {
-                let newline = (line.len() as u64) < length && line.len() <= self.bytes_max;
-                self.check_encoding(&line, newline)?;
-                if line.starts_with(BYTE_ORDER_MARK) {
-                    line.drain(..BYTE_ORDER_MARK.len());
-                }
-            }
-            let most = self.bytes_max;
-            let parsed = if line.len() > most {
-                Err(format!("the line is longer than {most} bytes"))
+        let begin = input.fill_buf()?;
+        let first = begin.split(|byte| *byte == b'\n').next().unwrap_or(begin);
+        if is_utf16(first) {
+            return Err(utf16());
+        }
+        let has_only_cr = first == begin && first.trim_ascii_end().contains(&b'\r');
+        let is_table = self.format != LineFormat::Jsonl && self.field.is_some();
+        let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
+        if has_only_cr && !is_table && first.split(|byte| *byte == b'\r').take(2).all(is_line) {
+            return Err(Failure::usage(
+                "the input has lines that end with CR alone, which is not supported; nothing was \
+                 imported. To convert it: tr '\\r' '\\n' < FILE",
+            ));
+        }
+        let newline = if has_only_cr && is_table {
+            b'\r'
+        } else {
+            b'\n'
+        };
+        let text = TextInput {
+            input,
+            newline,
+            bytes_max: self.bytes_max,
+            number: 0,
+        };
+        if is_table {
+            self.send_rows(text, sender)
+        } else {
+            self.send_lines(text, sender)
+        }
+    }
+
+    fn send_lines(&self, mut text: TextInput, sender: &mut LineSender) -> Result<(), Failure> {
+        while sender.is_open()
+            && let Some(mut line) = text.line()?
+        {
+            let is_too_long = line.len() > self.bytes_max;
+            line.pop_if(|byte| *byte == b'\n');
+            line.pop_if(|byte| *byte == b'\r');
+            let is_blank = self.format == LineFormat::Jsonl && line.trim_ascii().is_empty();
+            let parsed = if is_too_long {
+                Err(format!("the line is longer than {} bytes", self.bytes_max))
+            } else if is_blank || line.is_empty() {
+                continue;
             } else {
-                line.truncate(line.strip_suffix(b"\r").map_or(line.len(), <[u8]>::len));
-                let blank = match self.format {
-                    LineFormat::Jsonl => line.trim_ascii().is_empty(),
-                    LineFormat::Tsv | LineFormat::Csv => line.is_empty(),
-                };
-                if blank {
-                    continue;
-                }
-                self.parse(number, line.into())
+                self.parse(text.number, line.into())
             };
-            sender.send_parsed(number, parsed);
+            self.send(text.number, parsed, sender);
         }
         Ok(())
     }
 
-    /// Reads csv, or tsv with named columns. A quoted field of csv may span several lines.
-    fn each_row(
-        &self,
-        mut input: Box<dyn BufRead + Send>,
-        sender: &mut LineSender,
-    ) -> Result<(), Failure> {
-        let first = input.fill_buf()?;
-        if is_utf16(&first[..first.len().min(64)]) {
-            return Err(utf16());
-        }
-        if first.starts_with(BYTE_ORDER_MARK) {
-            input.consume(BYTE_ORDER_MARK.len());
-        }
-        let mut dialect = csv::ReaderBuilder::new();
-        dialect.flexible(true);
-        if self.format == LineFormat::Tsv {
-            dialect.delimiter(b'\t').quoting(false);
-        }
-        let mut table =
-            dialect.from_reader(RowLimit::new(Box::new(input.chain(TABLE_END.as_bytes()))));
-        let unread = |error: csv::Error| Failure::usage(error.to_string());
-        let names = table.headers().map_err(unread)?.clone();
-        if table.get_ref().is_cut {
-            return Err(Failure::usage(format!(
-                "the first line is longer than {ROW_BYTES_MAX} bytes; nothing was imported"
-            )));
-        }
+    /// Reads csv, or tsv with named columns.
+    fn send_rows(&self, mut text: TextInput, sender: &mut LineSender) -> Result<(), Failure> {
+        let separator = if self.format == LineFormat::Csv {
+            b','
+        } else {
+            b'\t'
+        };
+        let names = text
+            .row(separator)?
+            .map_or_else(|| Ok(Vec::new()), |row| row.fields);
+        let names = names.map_err(|problem| {
+            Failure::usage(format!(
+                "nothing was imported, because the header is invalid: {problem}"
+            ))
+        })?;
         check_distinct(&names)?;
         let column = |field: &str| column_of(&names, field);
         let key = column(self.field.as_deref().unwrap_or_default())?;
         let sort = self.sort.as_deref().map(column).transpose()?;
         let numbers = self.numbers.iter().map(|name| column(name));
         let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
-        let mut cells = csv::ByteRecord::new();
-        // What earlier parsers have read. A row that is too long ends its parser.
-        let mut lines_before = 0;
-        while sender.is_open() {
-            table.get_mut().left = ROW_BYTES_MAX;
-            let has_row = table.read_byte_record(&mut cells).map_err(unread)?;
-            let end = table.position().clone();
-            let number = lines_before + cells.position().unwrap_or(&end).line();
-            let is_cut = table.get_ref().is_cut;
-            if cells.as_slice().ends_with(TABLE_END.as_bytes())
-                || is_cut && cells.as_slice().contains(&b'\n')
-            {
-                let message = "a quote is never closed, so the rest of the file was not imported";
-                sender.send_parsed(number, Err(message.to_owned()));
-                break;
-            } else if is_cut {
-                sender.send_parsed(
-                    number,
-                    Err(format!("the row is longer than {ROW_BYTES_MAX} bytes")),
-                );
-                let mut input = table.into_inner().input;
-                lines_before += end.line();
-                read_line(&mut *input, &mut Vec::new(), 0)?;
-                table = dialect.has_headers(false).from_reader(RowLimit::new(input));
-            } else if has_row {
-                let parsed = text_row(&names, &cells).and_then(|row| {
-                    Ok(ImportLine::of_value(
-                        number,
-                        name_in(&names, &row, key, sort)?,
-                        object(&names, &row, &numbers)?,
-                    ))
-                });
-                sender.send_parsed(number, parsed);
-            } else {
-                break;
+        while sender.is_open()
+            && let Some(row) = text.row(separator)?
+        {
+            if let Some(warning) = warning_for(&row, separator, names.len()) {
+                sender.warn(row.number, warning);
             }
+            let parsed = row.fields.and_then(|fields| {
+                check_row(&names, &fields, row.text.ends_with(&[text.newline]))?;
+                let name = name_in(&names, &fields, key, sort)?;
+                let value = object(&names, &fields, &numbers)?;
+                Ok(ImportLine::of_value(row.number, name, value))
+            });
+            self.send(row.number, parsed, sender);
         }
         Ok(())
     }
 
-    /// Checks the encoding by the first line, and refuses the file before anything is stored.
-    /// `newline` says whether that line ended with LF.
-    fn check_encoding(&self, first: &[u8], newline: bool) -> Result<(), Failure> {
-        if is_utf16(first) {
-            return Err(utf16());
-        }
-        let mut lines = first.split(|byte| *byte == b'\r');
-        let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
-        if !newline && lines.next().is_some_and(is_line) && lines.next().is_some_and(is_line) {
-            return Err(Failure::usage(
-                "the input has lines that end with CR alone, which is not supported; nothing was \
-                 imported. To convert it: tr '\\r' '\\n' < FILE",
-            ));
-        }
-        Ok(())
+    /// Pads the sort key of a line if that was requested, and queues the line.
+    fn send(&self, number: u64, parsed: Result<ImportLine, String>, sender: &mut LineSender) {
+        let parsed = parsed.and_then(|mut line| {
+            if let Some(width) = self.sort_width {
+                let sort = padded(&line.key.sort, width.into()).ok_or_else(|| {
+                    format!(
+                        "the sort key must be a number with at most {width} digits before the \
+                         decimal point (--sort-width), and without an exponent"
+                    )
+                })?;
+                line.key.sort = sort.into();
+            } else if self.sort.is_some() && sender.sort_order.is_broken_by(&line.key.sort) {
+                let warning = "numeric sort keys are ordered as text, so 10 comes before 9. For \
+                    numeric order, import into an empty bucket with --sort-width DIGITS";
+                sender.warn(number, warning);
+            }
+            Ok(line)
+        });
+        sender.send(Ok(parsed.map_err(|message| BadLine { number, message })));
     }
 
     fn parse(&self, number: u64, line: Bytes) -> Result<ImportLine, String> {
@@ -381,12 +378,30 @@ impl LineReader {
     }
 }
 
-/// Decompresses the input if it begins like gzip.
-pub(super) fn unzipped(mut input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn BufRead + Send>> {
+/// Decompresses the input if it begins like gzip. Its first buffer suffices to detect the format.
+pub(super) fn unzipped(input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn BufRead + Send>> {
+    let mut input = read_ahead(input, |begin| begin.len() >= 2)?;
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
         input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
     }
-    Ok(input)
+    read_ahead(input, sniff::is_enough)
+}
+
+/// Joins the first reads of the input into one buffer, because a pipe may deliver a few bytes at a time.
+fn read_ahead(
+    mut input: Box<dyn BufRead + Send>,
+    is_enough: fn(&[u8]) -> bool,
+) -> io::Result<Box<dyn BufRead + Send>> {
+    let mut begin = Vec::new();
+    while begin.len() < SNIFF_BYTES
+        && !is_enough(&begin)
+        && let chunk @ [_, ..] = input.fill_buf()?
+    {
+        let length = chunk.len();
+        begin.extend_from_slice(chunk);
+        input.consume(length);
+    }
+    Ok(Box::new(io::Cursor::new(begin).chain(input)))
 }
 
 /// Returns the JSON pointer to the field of this name.
@@ -421,38 +436,7 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
     }
 }
 
-/// Ends the input of a csv parser after about `left` more bytes.
-struct RowLimit {
-    input: Box<dyn BufRead + Send>,
-    left: usize,
-    /// True if the parser has asked for more.
-    is_cut: bool,
-}
-
-impl RowLimit {
-    fn new(input: Box<dyn BufRead + Send>) -> Self {
-        Self {
-            input,
-            left: ROW_BYTES_MAX,
-            is_cut: false,
-        }
-    }
-}
-
-impl Read for RowLimit {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.is_cut |= self.left == 0;
-        let length = if self.is_cut {
-            0
-        } else {
-            self.input.read(buffer)?
-        };
-        self.left = self.left.saturating_sub(length);
-        Ok(length)
-    }
-}
-
-fn check_distinct(names: &csv::StringRecord) -> Result<(), Failure> {
+fn check_distinct(names: &[String]) -> Result<(), Failure> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(*name)) {
         Some(name) => Err(Failure::usage(format!(
@@ -464,44 +448,60 @@ fn check_distinct(names: &csv::StringRecord) -> Result<(), Failure> {
 }
 
 /// Returns the index of a column, which is given by its name or by a JSON pointer.
-fn column_of(names: &csv::StringRecord, field: &str) -> Result<usize, Failure> {
+fn column_of(names: &[String], field: &str) -> Result<usize, Failure> {
     let at = names
         .iter()
         .position(|name| name == field || pointer_to(name) == field);
     at.ok_or_else(|| {
-        let names = names.iter().collect::<Vec<_>>().join(", ");
+        let names = names.join(", ");
         Failure::usage(format!("there is no column {field:?} among {names}"))
     })
 }
 
-/// Checks that a row is text, and that all its columns have names.
-fn text_row(
-    names: &csv::StringRecord,
-    cells: &csv::ByteRecord,
-) -> Result<csv::StringRecord, String> {
-    if cells.len() > names.len() {
-        return Err(format!(
-            "the row has {} columns, but the header has only {}",
-            cells.len(),
-            names.len()
-        ));
+/// Checks a row against the header. `is_terminated` says whether the row ends with a line break.
+fn check_row(names: &[String], row: &[String], is_terminated: bool) -> Result<(), String> {
+    let (found, named) = (row.len(), names.len());
+    let unmarked = row.iter().map(|field| field.trim_start_matches('\u{feff}'));
+    if found > named {
+        Err(format!(
+            "the row has {found} columns, but the header has only {named}"
+        ))
+    } else if found < named && !is_terminated {
+        Err(format!(
+            "the file is truncated after {found} of this row's {named} columns"
+        ))
+    } else if named > 1 && unmarked.eq(names) {
+        Err("the row repeats the header; import concatenated files separately".to_owned())
+    } else {
+        Ok(())
     }
-    let texts: Result<_, _> = cells.iter().map(str::from_utf8).collect();
-    texts.map_err(|error| format!("the row is not valid UTF-8: {error}"))
+}
+
+/// Returns a warning if a row is well-formed, but may not mean what it says.
+fn warning_for(row: &TableRow, separator: u8, columns: usize) -> Option<&'static str> {
+    let fields = row.fields.as_ref().ok()?;
+    let text = row.text.trim_ascii_end();
+    let is_row = |line: &[u8]| line.split(|byte| *byte == separator).count() >= columns;
+    if text.contains(&b'\n') && text.split(|byte| *byte == b'\n').all(is_row) {
+        Some("a quoted field contains lines that look like rows; check for stray quotes")
+    } else if fields.len() < columns {
+        Some("the row has fewer columns than the header; its last columns are taken to be empty")
+    } else if separator == b'\t' && fields.iter().any(|field| field.starts_with('"')) {
+        Some("a field begins with a quote, which is stored as data because tsv has no quoting")
+    } else {
+        None
+    }
 }
 
 /// Returns the key and the sort key in these columns of a row.
 fn name_in(
-    names: &csv::StringRecord,
-    row: &csv::StringRecord,
+    names: &[String],
+    row: &[String],
     key: usize,
     sort: Option<usize>,
 ) -> Result<Name, String> {
     let cell = |at: usize| {
-        let text = row
-            .get(at)
-            .filter(|text| !text.is_empty())
-            .map(str::to_owned);
+        let text = row.get(at).filter(|text| !text.is_empty()).cloned();
         text.ok_or_else(|| format!("column {:?} is empty", &names[at]))
     };
     Ok(Name::new(
@@ -511,14 +511,10 @@ fn name_in(
 }
 
 /// Converts a row to a JSON object, and keeps the order of the columns. Those at `numbers` become numbers.
-fn object(
-    names: &csv::StringRecord,
-    row: &csv::StringRecord,
-    numbers: &[usize],
-) -> Result<Bytes, String> {
+fn object(names: &[String], row: &[String], numbers: &[usize]) -> Result<Bytes, String> {
     let mut fields = Vec::new();
     for (at, name) in names.iter().enumerate() {
-        let cell = row.get(at).unwrap_or_default();
+        let cell = row.get(at).map_or("", String::as_str);
         let value = if numbers.contains(&at) {
             number(cell.trim()).ok_or_else(|| {
                 format!("column {name:?} contains {cell:?}, which is not a number")
@@ -529,21 +525,6 @@ fn object(
         fields.push(format!("{}:{value}", json!(name)));
     }
     Ok(format!("{{{}}}", fields.join(",")).into())
-}
-
-/// Returns a cell as a number of JSON, which allows neither `+5` nor `05` nor `.5`. No digit is rounded.
-fn number(cell: &str) -> Option<String> {
-    if cell.is_empty() {
-        return Some("null".to_owned());
-    }
-    cell.parse::<f64>().ok()?;
-    let sign = if cell.starts_with('-') { "-" } else { "" };
-    let digits = cell
-        .trim_start_matches(['+', '-', '0'])
-        .trim_end_matches('.');
-    let has_whole_part = digits.starts_with(|first: char| first.is_ascii_digit());
-    let json = [sign, if has_whole_part { "" } else { "0" }, digits].concat();
-    index::term(TermKind::Number, json.as_bytes()).map(|_| json)
 }
 
 fn utf16() -> Failure {
@@ -560,28 +541,6 @@ fn is_utf16(line: &[u8]) -> bool {
     (marked && line.contains(&0)) || (line.len() >= 2 && (zeros(0) || zeros(1)))
 }
 
-/// Reads a line without its newline. Of a line that is too long, only `bytes_max + 1` bytes are
-/// kept. Returns the number of bytes read.
-fn read_line(input: &mut dyn BufRead, line: &mut Vec<u8>, bytes_max: usize) -> io::Result<u64> {
-    let mut length = 0;
-    loop {
-        let chunk = match input.fill_buf() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            chunk => chunk?,
-        };
-        let end = chunk.iter().position(|byte| *byte == b'\n');
-        let take = end.unwrap_or(chunk.len());
-        let room = (bytes_max + 1).saturating_sub(line.len());
-        line.extend_from_slice(&chunk[..take.min(room)]);
-        let used = take + usize::from(end.is_some());
-        input.consume(used);
-        length += used as u64;
-        if end.is_some() || used == 0 {
-            return Ok(length);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -591,6 +550,7 @@ mod tests {
             format,
             field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
             sort: None,
+            sort_width: None,
             numbers: Vec::new(),
             bytes_max: 40,
         }
@@ -678,7 +638,7 @@ mod tests {
 
     #[test]
     fn a_long_row_is_skipped_and_an_open_quote_is_not_read_to_the_end() {
-        let long = "x".repeat(6 << 20);
+        let long = "x".repeat(100);
         let text = format!("id,n\na,1\nb,{long}\nc,3\nd,\"4\ne,{long}\nf,6\"\ng,7\n");
         let mut lines = lines(LineFormat::Csv).read(Box::new(io::Cursor::new(text)));
         let numbers = std::iter::from_fn(|| lines.blocking_recv()).map(|line| {
@@ -687,6 +647,57 @@ mod tests {
                 .map_err(|bad| bad.number)
         });
         assert_eq!(numbers.collect::<Vec<_>>(), [Ok(2), Err(3), Ok(4), Err(5)]);
+    }
+
+    #[test]
+    fn malformed_csv_is_an_error_at_the_first_line_of_its_row() {
+        for (text, expected) in [
+            ("id,v\na,1\nb,\"x\nc,2\nd,\"y\"\ne,3\n", "a 3"),
+            ("id,v\r\n\r\na,\"x\"y\r\n", "3"),
+            ("id,v\na,\"x\n\n", "2"),
+            ("id,v,w\na, \"x, y\"\nb,1,2\n", "2 b"),
+            ("id,v\na,x\ry\nb,1\n", "2 b"),
+            ("id,v\na,\"x\ny\"\n\u{feff}id,v\nb,1,2\n", "a 4 5"),
+            ("id,v,w\na,1\nb,1", "a 3"),
+        ] {
+            let rows = all(LineFormat::Csv, text.as_bytes()).into_iter();
+            let rows = rows.map(|row| row.map_or_else(|line| line.to_string().into(), |row| row.0));
+            assert_eq!(
+                rows.collect::<Vec<_>>().join(&b' '),
+                expected.as_bytes(),
+                "{text:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn valid_csv_keeps_every_byte_of_its_fields() {
+        for (text, value) in [
+            (
+                "\u{feff}\"id\",v\r\na,\"x,\"\"y\"\"\r\n\r\n\"\r\n",
+                "x,\"y\"\r\n\r\n",
+            ),
+            ("id,v\r\r\n\"a\", x \r\r\n", " x "),
+            ("id,v\ra,\"x\ry\"\r", "x\ry"),
+            ("id,v\na,\"\"", ""),
+            ("id,v\na,", ""),
+        ] {
+            let row = (
+                "a".into(),
+                json!({ "id": "a", "v": value }).to_string().into(),
+            );
+            assert_eq!(all(LineFormat::Csv, text.as_bytes()), [Ok(row)]);
+        }
+    }
+
+    #[test]
+    fn the_format_is_detected_from_a_slow_pipe_and_from_a_compressed_name() {
+        let pipe = BufReader::with_capacity(1, &b"id\tcity\n7\tOslo\n"[..]);
+        assert!(sniff::has_header(
+            unzipped(Box::new(pipe)).unwrap().fill_buf().unwrap()
+        ));
+        let format = LineFormat::guess(b"id,v\n", Path::new("a.CSV.gz"));
+        assert_eq!(format.unwrap(), LineFormat::Csv);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, Target};
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -110,11 +110,14 @@ impl SnapshotFile {
         impl Future<Output = Result<LeftOut, Failure>> + use<>,
     ) {
         let (mut sender, lines) = LineSender::channel();
-        let is_sorted = bucket.sorted;
+        let is_document = bucket.mode == Mode::Document;
+        // A document keeps its fields in one record, even in a sorted bucket.
+        let is_sorted = bucket.sorted && !is_document;
         let value_bytes_max = bucket.value_bytes_max as usize;
         let target = move || Target {
             database,
             is_sorted,
+            is_document,
             value_bytes_max,
             now_ms: start.now_ms(),
         };

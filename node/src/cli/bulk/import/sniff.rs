@@ -3,8 +3,36 @@
 //! The checks guess from the beginning of a file. Only a snapshot of Redis is certain enough to be read
 //! as such. The other checks stop the import, so that the user can name the format.
 
+use serde::de::IgnoredAny;
+
+use super::text::BYTE_ORDER_MARK;
+
 /// The number of rows that are sampled to guess whether the first line is a header.
 const ROWS: usize = 20;
+
+/// Whether the checks have a whole line to look at, or two if the first one may be a header.
+pub(super) fn is_enough(begin: &[u8]) -> bool {
+    match begin.split(|byte| *byte == b'\n').take(3).count() - 1 {
+        0 => false,
+        1 => !has_header(&[begin, b"row"].concat()),
+        _ => true,
+    }
+}
+
+/// Whether the file begins with a JSON value that spans several lines.
+pub(super) fn is_pretty_json(begin: &[u8]) -> bool {
+    let begin = begin
+        .strip_prefix(BYTE_ORDER_MARK)
+        .unwrap_or(begin)
+        .trim_ascii();
+    let mut values = serde_json::Deserializer::from_slice(begin).into_iter::<IgnoredAny>();
+    match values.next() {
+        Some(Ok(_)) => begin[..values.byte_offset()].contains(&b'\n'),
+        // A truncated line and one whole line can also look like the start of one value.
+        Some(Err(error)) => error.is_eof() && error.line() > 2,
+        None => false,
+    }
+}
 
 /// Whether the file begins with the header of a snapshot, and goes on in binary.
 pub(super) fn is_redis_snapshot(begin: &[u8]) -> bool {

@@ -1,14 +1,9 @@
 //! `quorate import --swap`: an ordinary import into hidden contents, and then their swap.
 //!
-//! The load's source is a hash of the file and of the options that say how to read it. So the same command
-//! finds what it has written before, and any other begins with empty contents.
+//! Every run begins with empty contents of its own. It therefore swaps in only what it has written itself,
+//! whatever an interrupted or concurrent run has done.
 
-use std::{
-    fs::{self, File},
-    io::{self, Read as _},
-    pin::pin,
-    time::{Duration, SystemTime},
-};
+use std::{pin::pin, time::Duration};
 
 use quorate_client::{Client, admin::BulkLoad};
 use quorate_wire::{BucketInfo, ErrorCode, bulk_load::contents_name};
@@ -26,7 +21,7 @@ use crate::cli::{
     },
 };
 
-/// For how long an interrupted load can be resumed, and keeps writers out.
+/// For how long the load of a killed command keeps writers out.
 const LEASE_MINUTES: u64 = 15;
 const RENEW_EVERY: Duration = Duration::from_mins(3);
 /// How long an interrupted command waits for the answer to the beginning of its load.
@@ -72,8 +67,7 @@ impl SwapRun<'_> {
             open_input(&self.args.file)?;
         }
         admin.bucket(bucket).await?;
-        let version = self.file_version();
-        let source = self.source(version.is_some()).await?;
+        let source = self.client.op_id().to_string();
         let lease = Duration::from_mins(LEASE_MINUTES);
         // An open load blocks writers, so a signal must not leave one without a word.
         let mut signals = Signals::catch()?;
@@ -92,7 +86,7 @@ impl SwapRun<'_> {
         let result = tokio::select! {
             biased;
             signal = signalled => return Ok(self.interrupt(Some(&load), signal).await),
-            result = self.load_and_swap(&load, version) => result,
+            result = self.load_and_swap(&load) => result,
             failure = self.renew(&load) => Err(failure),
         };
         match result {
@@ -101,23 +95,22 @@ impl SwapRun<'_> {
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
                     Some(info) => add_kept(&mut report, &info),
-                    None => report.text.push(self.give_up(&load, report.exit).await),
+                    None => report.text.push(self.give_up(&load).await),
                 }
                 report.print(out)
             }
             Err(mut failure) => {
-                let outcome = self.give_up(&load, failure.code.exit_code()).await;
+                let outcome = self.give_up(&load).await;
                 failure.message = format!("{failure}; {outcome}");
                 Err(failure)
             }
         }
     }
 
-    /// Ends the command after a signal, and cancels the load of a pipe. Returns the exit code.
+    /// Ends the command after a signal, and cancels its load. Returns the exit code.
     async fn interrupt(&self, load: Option<&BulkLoad>, signal: i32) -> u8 {
-        let exit = exit_code(signal);
         let outcome = match load {
-            Some(load) => self.give_up(load, exit).await,
+            Some(load) => self.give_up(load).await,
             None => {
                 "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
                  progress"
@@ -125,51 +118,13 @@ impl SwapRun<'_> {
             }
         };
         note(&format!("interrupted; {outcome}"));
-        exit
-    }
-
-    /// Returns the file's size and time of change; `None` if it cannot be read twice.
-    fn file_version(&self) -> Option<(u64, SystemTime)> {
-        let about = fs::metadata(&self.args.file).ok()?;
-        (about.is_file() && !self.args.reads_stdin())
-            .then_some((about.len(), about.modified().ok()?))
-    }
-
-    /// Returns the source of the load. That of a pipe is random, since nobody knows what will come.
-    async fn source(&self, is_file: bool) -> Result<String, Failure> {
-        let args = self.args;
-        let options = (
-            args.file.extension(),
-            args.format,
-            &args.key,
-            &args.sort,
-            &args.number,
-            args.db,
-        );
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(format!("{options:?}").as_bytes());
-        if !is_file {
-            return Ok(hasher
-                .update(self.client.op_id().as_bytes())
-                .finalize()
-                .to_string());
-        }
-        let mut file = File::open(&args.file)?;
-        let hashing = tokio::task::spawn_blocking(move || {
-            let mut buffer = vec![0; 1 << 16];
-            while let length @ 1.. = file.read(&mut buffer)? {
-                hasher.update(&buffer[..length]);
-            }
-            io::Result::Ok(hasher.finalize().to_string())
-        });
-        Ok(hashing.await.map_err(io::Error::other)??)
+        exit_code(signal)
     }
 
     /// Returns the report of the import, and the bucket if it was swapped.
     async fn load_and_swap(
         &self,
         load: &BulkLoad,
-        version: Option<(u64, SystemTime)>,
     ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
         let admin = self.client.admin();
         let hidden = self.insist(|| admin.bucket(&load.contents)).await?;
@@ -184,11 +139,6 @@ impl SwapRun<'_> {
             return Err(Failure::usage(
                 "the input is empty or contains only expired keys, so a swap would empty the \
                  bucket; check the job that produced it",
-            ));
-        }
-        if self.file_version() != version {
-            return Err(Failure::usage(
-                "the file has changed during the import; try again when it is complete",
             ));
         }
         let swapped = self.insist(|| admin.swap(&self.args.bucket, load)).await?;
@@ -236,17 +186,13 @@ impl SwapRun<'_> {
         }
     }
 
-    /// Cancels a load whose input is bad, and leaves any other to be resumed. Says what is true afterwards.
-    async fn give_up(&self, load: &BulkLoad, exit: u8) -> String {
+    /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards.
+    async fn give_up(&self, load: &BulkLoad) -> String {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
-        // A file that cannot be read, such as a truncated archive, is an internal error.
-        let bad_input = [ErrorCode::InvalidArgument, ErrorCode::Internal].map(ErrorCode::exit_code);
-        if bad_input.contains(&exit) || self.file_version().is_none() {
-            // The next request shows whether this one has worked.
-            let _ = admin.cancel_load(bucket, load).await;
-        }
+        // The next request shows whether this one has worked.
+        let _ = admin.cancel_load(bucket, load).await;
         let Ok(info) = admin.bucket(bucket).await else {
             return format!(
                 "run `{program} bucket show {bucket}` to check whether the bulk load is still in \
@@ -264,7 +210,7 @@ impl SwapRun<'_> {
         {
             format!(
                 "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \
-                 minutes. Run the same command to resume the load, or `{program} bucket \
+                 minutes. Run the same command to restart the load, or `{program} bucket \
                  cancel-load {bucket}` to cancel it"
             )
         } else {

@@ -20,7 +20,6 @@ use super::{count::count_in, lines::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
-        checkpoint::Checkpoint,
         record::{BulkRecord, ConflictPolicy, CounterExpiry, RecordResult, RecordWriter},
         retry::Attempts,
         tally::BulkTally,
@@ -45,7 +44,7 @@ pub(super) struct QueuedLine {
 enum FirstWrite {
     /// The write is acknowledged.
     Yes,
-    /// An earlier import has applied this line, and its value has been replaced since.
+    /// An earlier import has applied this line, and its key has changed since.
     Before,
     /// The key already has another value, so the line must read the key and replace that value.
     Taken,
@@ -68,6 +67,7 @@ pub(super) struct ImportWorker {
     client: Client,
     bucket: String,
     mode: Mode,
+    has_ttl: bool,
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
     /// if the bucket has a time to live.
     scope: Vec<u8>,
@@ -79,7 +79,6 @@ pub(super) struct ImportWorker {
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
     batchers: Batchers,
-    pub(super) checkpoint: Checkpoint,
     postponed_room: Semaphore,
 }
 
@@ -91,7 +90,6 @@ impl ImportWorker {
         key_fields: Vec<String>,
         retry_for: Option<Duration>,
         tally: Arc<BulkTally>,
-        checkpoint: Checkpoint,
     ) -> Self {
         let batchers = Batchers::start(bucket);
         let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
@@ -114,12 +112,12 @@ impl ImportWorker {
             scope,
             bucket: bucket.name.clone(),
             mode: bucket.mode,
+            has_ttl: bucket.ttl_ms > 0,
             apply,
             key_fields,
             retry_for,
             tally,
             batchers,
-            checkpoint,
             postponed_room: Semaphore::new(POSTPONED_KIB),
         }
     }
@@ -166,10 +164,7 @@ impl ImportWorker {
     /// Counts an input line as imported or failed.
     fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
-            Ok(()) => {
-                self.tally.done(1);
-                self.checkpoint.written(line.number);
-            }
+            Ok(()) => self.tally.done(1),
             Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
@@ -178,7 +173,6 @@ impl ImportWorker {
                     failure.message = format!("key {}: {failure}", show_name(&line.key));
                 }
                 self.tally.failed(line.number, &failure);
-                self.checkpoint.left_out(line.number, &failure);
             }
         }
         Ok(())
@@ -257,10 +251,10 @@ impl ImportWorker {
             let put = self.put(line);
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
-                    let ours = written
-                        .siblings
-                        .iter()
-                        .any(|s| s.op_id == op.as_bytes()[..]);
+                    // Since an earlier import, a client may have added a sibling or an expiry time.
+                    let ours = matches!(&written.siblings[..], [only]
+                        if only.op_id == op.as_bytes()[..]
+                            && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
                         FirstWrite::Yes
                     } else {
@@ -285,7 +279,14 @@ impl ImportWorker {
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
         let mut seen = self.read(line, &mut attempts).await?;
         loop {
-            let op = operation(&self.scope, line, seen.as_ref());
+            // Each write changes the context, so no random seed is needed to renew a TTL. Without that seed,
+            // two imports that replace the same versions make one write instead of two siblings.
+            let scope = if seen.is_some() {
+                self.bucket.as_bytes()
+            } else {
+                &self.scope
+            };
+            let op = operation(scope, line, seen.as_ref());
             let put = self.put(line);
             match self.batchers.puts.send(put.context(&seen).op_id(op)).await {
                 Ok(_) => return Ok(()),

@@ -1,0 +1,144 @@
+//! Splits text into lines, and into the rows of a table.
+//!
+//! CSV is parsed here, strictly by RFC 4180, because the `csv` crate accepts any input: after a stray quote,
+//! it silently joins rows.
+
+use std::io::{self, BufRead, Read as _};
+
+/// The bytes with which some editors begin UTF-8 files.
+pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Text that is read line by line.
+pub(super) struct TextInput {
+    pub(super) input: Box<dyn BufRead + Send>,
+    /// The byte that ends a line.
+    pub(super) newline: u8,
+    /// The maximum length of a line or row in bytes.
+    pub(super) bytes_max: usize,
+    /// The number of the line that was read last, from 1.
+    pub(super) number: u64,
+}
+
+/// A row of a table.
+pub(super) struct TableRow {
+    /// The number of the row's first line.
+    pub(super) number: u64,
+    /// The row as it is written, including its line breaks.
+    pub(super) text: Vec<u8>,
+    /// The fields, or why the row is malformed.
+    pub(super) fields: Result<Vec<String>, String>,
+}
+
+/// Where the parser is within a field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldState {
+    Start,
+    Unquoted,
+    Quoted,
+    /// After a quote that closes the field, unless a second quote follows.
+    Closed,
+}
+
+impl TextInput {
+    /// Returns the next line with its line break. A line that is too long is cut after `bytes_max + 1` bytes.
+    pub(super) fn line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut line = Vec::new();
+        let mut limited = (&mut self.input).take(self.bytes_max as u64 + 1);
+        if limited.read_until(self.newline, &mut line)? == 0 {
+            return Ok(None);
+        }
+        self.number += 1;
+        if line.len() > self.bytes_max {
+            if line.last() != Some(&self.newline) {
+                self.input.skip_until(self.newline)?;
+            }
+        } else if self.number == 1 && line.starts_with(BYTE_ORDER_MARK) {
+            line.drain(..BYTE_ORDER_MARK.len());
+        }
+        Ok(Some(line))
+    }
+
+    /// Returns the next row that is not empty. Fields can be quoted only if `separator` is a comma. A
+    /// malformed row ends the input if the start of the next row is uncertain.
+    pub(super) fn row(&mut self, separator: u8) -> io::Result<Option<TableRow>> {
+        let mut text = Vec::new();
+        while without_line_break(&text).is_empty() {
+            let Some(line) = self.line()? else {
+                return Ok(None);
+            };
+            text = line;
+        }
+        let number = self.number;
+        let mut fields = Vec::new();
+        let mut field = Vec::new();
+        let mut state = FieldState::Start;
+        let mut at = 0;
+        let mut end = without_line_break(&text).len();
+        let mut problem = loop {
+            if at >= end {
+                if text.len() > self.bytes_max {
+                    break Some(format!("the row is longer than {} bytes", self.bytes_max));
+                } else if state != FieldState::Quoted {
+                    break None;
+                }
+                let Some(line) = self.line()? else {
+                    break Some("a quote is never closed".to_owned());
+                };
+                end = text.len() + without_line_break(&line).len();
+                text.extend(line);
+                continue;
+            }
+            match state.after(text[at], separator, &mut field) {
+                Ok(next) => state = next,
+                Err(problem) => break Some(format!("line {} has {problem}", self.number)),
+            }
+            if state == FieldState::Start {
+                fields.push(std::mem::take(&mut field));
+            }
+            at += 1;
+        };
+        fields.push(field);
+        if let Some(problem) = &mut problem
+            && (self.number > number || matches!(state, FieldState::Quoted | FieldState::Closed))
+        {
+            problem
+                .push_str("; check the quotes in this row. The rest of the file was not imported");
+            self.input = Box::new(io::empty());
+        }
+        let fields: Result<_, _> = fields.into_iter().map(String::from_utf8).collect();
+        let fields = fields.map_err(|error| format!("the row is not valid UTF-8: {error}"));
+        Ok(Some(TableRow {
+            number,
+            text,
+            fields: problem.map_or(fields, Err),
+        }))
+    }
+}
+
+impl FieldState {
+    /// Returns the state after `byte`, and appends the byte to `field` if it is data.
+    fn after(self, byte: u8, separator: u8, field: &mut Vec<u8>) -> Result<Self, &'static str> {
+        let is_quote = byte == b'"' && separator == b',';
+        let next = match (self, is_quote) {
+            (Self::Start, true) => return Ok(Self::Quoted),
+            (Self::Quoted, true) => return Ok(Self::Closed),
+            (Self::Quoted, false) | (Self::Closed, true) => Self::Quoted,
+            _ if byte == separator => return Ok(Self::Start),
+            (Self::Closed, false) => return Err("text after a closing quote"),
+            (Self::Unquoted, true) => {
+                return Err("a quote in an unquoted field (quote the field, and double the quote)");
+            }
+            _ if matches!(byte, b'\r' | b'\n') => return Err("a CR or LF in an unquoted field"),
+            (Self::Start | Self::Unquoted, false) => Self::Unquoted,
+        };
+        field.push(byte);
+        Ok(next)
+    }
+}
+
+fn without_line_break(mut line: &[u8]) -> &[u8] {
+    while let [rest @ .., b'\r' | b'\n'] = line {
+        line = rest;
+    }
+    line
+}
