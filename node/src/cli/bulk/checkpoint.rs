@@ -2,9 +2,10 @@
 //!
 //! Each bucket has one small file in the user's state directory, with a hash that names the input. It records
 //! no progress: the cluster may have changed since, so a repeated command checks every key again.
+//! Running imports keep their lock files in the same directory.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, TryLockError},
     path::PathBuf,
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -71,6 +72,42 @@ impl Checkpoint {
                 let _ = fs::remove_file(path);
             }
         }
+    }
+}
+
+/// Keeps a user from running the same import twice at once, which could duplicate siblings and counts.
+pub(super) struct ImportLock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl ImportLock {
+    /// The hash of the first key identifies the input, so that this works for pipes, and parts of a data set
+    /// can still be imported in parallel. Returns `None` if the state directory is unusable.
+    pub(super) async fn take(
+        client: &Client,
+        bucket: &BucketInfo,
+        first_key_hash: u64,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(mut path) = path_for(client, bucket).await else {
+            return Ok(None);
+        };
+        path.set_extension(format!("{first_key_hash:x}"));
+        let Ok(file) = File::create(&path) else {
+            return Ok(None);
+        };
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            let message = "another import into this bucket began with the same key and is still \
+                running; nothing was imported. Wait for it to finish";
+            return Err(Failure::new(ErrorCode::Conflict, message));
+        }
+        Ok(Some(Self { path, _file: file }))
+    }
+}
+
+impl Drop for ImportLock {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
     }
 }
 

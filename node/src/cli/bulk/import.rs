@@ -50,7 +50,7 @@ use self::{
 };
 use super::{
     batcher::KEYS_IN_PROGRESS,
-    checkpoint::Checkpoint,
+    checkpoint::{Checkpoint, ImportLock},
     progress::{ProgressTask, stuck_on_full_disks},
     record::{RestoreStart, still_exists},
     tally::BulkTally,
@@ -446,6 +446,7 @@ impl ImportRun<'_> {
         let mut seen = HashSet::new();
         let mut next = Vec::new();
         let mut taken = 0;
+        let mut lock = None;
         loop {
             if next.is_empty() {
                 taken += lines.recv_many(&mut next, LINES_AT_ONCE).await;
@@ -464,6 +465,9 @@ impl ImportRun<'_> {
                 }
             };
             let hash = line.key_hash();
+            if seen.is_empty() && matches!(self.bucket.mode, Mode::Siblings | Mode::Counter) {
+                lock = ImportLock::take(self.client, &self.bucket, hash).await?;
+            }
             let repeats_key = if seen.len() < SEEN_KEYS_MAX {
                 !seen.insert(hash)
             } else {
@@ -497,6 +501,7 @@ impl ImportRun<'_> {
         while let Some(ended) = workers.join_next().await {
             ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
         }
+        drop(lock);
         Ok(())
     }
 

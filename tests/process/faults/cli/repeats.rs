@@ -129,6 +129,16 @@ fn two_imports_at_once_store_the_file_once() {
         }
     }
     assert_eq!(wrong, []);
+
+    // Imports on different machines share no lock.
+    let expected = write_input(&dev, "counter", 5, false);
+    let import = words("import counts in");
+    let both = ["a", "b"].map(|state| spawn(dev.command(&import).env("XDG_STATE_HOME", state)));
+    let both = both.map(|child| child.wait_with_output().unwrap());
+    if both.iter().any(|one| !one.status.success()) {
+        dev.ok(&import);
+    }
+    assert_eq!(exported(&dev, "counts"), expected);
 }
 
 #[test]

@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
-use quorate_wire::{BucketInfo, ErrorCode, Mode, Name};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{count::count_in, lines::ImportLine};
@@ -145,6 +145,7 @@ impl ImportWorker {
                 continue;
             }
             let result = match written {
+                Ok(FirstWrite::Yes) if self.mode == Mode::Counter => self.check_count(&line).await,
                 Ok(FirstWrite::Yes) => Ok(()),
                 Ok(FirstWrite::Before | FirstWrite::Taken) => self.replace(&line).await,
                 Err(failure) => Err(failure),
@@ -223,6 +224,37 @@ impl ImportWorker {
                 &mut attempts,
             )
             .await
+    }
+
+    /// Fails if a counter is a multiple of its line's count. Setting a counter takes a delete and an
+    /// increment, so the counts of concurrent imports on different machines add up.
+    async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
+        let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
+        let wanted = match &line.siblings[..] {
+            // A line that has expired was not written.
+            [only] if !only.has_expired(tools::time_ms(&self.client)) => parse(&only.value),
+            _ => count_in(&line.value, &self.key_fields)
+                .ok()
+                .and_then(|text| parse(&text)),
+        };
+        let got = self
+            .get(line, &mut Attempts::new(&self.tally, self.retry_for))
+            .await?;
+        let found = got
+            .siblings
+            .first()
+            .and_then(|live| parse(live.value.as_ref()?));
+        if let Some((found, wanted)) = found.zip(wanted)
+            && found.checked_rem(wanted) == Some(0)
+            && found / wanted > 1
+        {
+            let message = format!(
+                "the counter was set to {wanted} but is now {found}; if another import is running, \
+                 repeat this one afterwards"
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message));
+        }
+        Ok(())
     }
 
     fn put(&self, line: &ImportLine) -> Put {
@@ -311,10 +343,22 @@ impl ImportWorker {
         line: &ImportLine,
         attempts: &mut Attempts<'_>,
     ) -> Result<Option<Context>, Failure> {
+        Ok(self
+            .get(line, attempts)
+            .await?
+            .context
+            .map(Context::from_bytes))
+    }
+
+    async fn get(
+        &self,
+        line: &ImportLine,
+        attempts: &mut Attempts<'_>,
+    ) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.as_str(), &line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
-                Ok(got) => return Ok(got.context.map(Context::from_bytes)),
+                Ok(got) => return Ok(got),
                 Err(failure) => attempts.again(failure).await?,
             }
         }
