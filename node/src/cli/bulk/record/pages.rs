@@ -316,7 +316,14 @@ impl<'a> ValueReader<'a> {
                     read.outlines.push((key, outline));
                     read.records.push(record);
                 }
-                Err(error) if is_transient(&error) || error.code() == ErrorCode::Internal => {
+                // A key that does not fit into a response must not cost the other keys.
+                Err(error)
+                    if is_transient(&error)
+                        || matches!(
+                            error.code(),
+                            ErrorCode::Internal | ErrorCode::InvalidArgument
+                        ) =>
+                {
                     read.damaged.push((key, error.into()));
                 }
                 Err(error) => return Err(error.into()),
