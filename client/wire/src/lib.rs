@@ -50,6 +50,7 @@ mod progress;
 pub mod query;
 pub mod request;
 pub mod response;
+mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
@@ -82,13 +83,14 @@ pub use progress::{JobKind, JobProgress, NodeJob};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,
-    Watched, WriteRequest,
+    Watched, WriteGuard, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,
     IndexBuild, KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply,
     RoundReport, SiteLag, UnderReplicated, WriteReply,
 };
+pub use restore::{Restore, RestoredSibling};
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
 pub use sites::{BadSites, Sites};
