@@ -4,8 +4,8 @@
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
-    MaintenanceRequest, QueryReply, Request, Response, RingRequest, RingStatus, WriteGuard,
-    WriteReply, bulk_load::BulkLoad,
+    MaintenanceRequest, QueryReply, Request, Response, Restore, RingRequest, RingStatus,
+    WriteGuard, WriteReply, bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -21,7 +21,7 @@ use crate::{
         keys::Keys,
         lock::LockGuard,
         query::Query,
-        write::Write,
+        write::{Put, Write},
     },
 };
 
@@ -173,6 +173,12 @@ pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
 pub const fn blind<Kind>(mut write: Write<Kind>) -> Write<Kind> {
     write.request.blind = true;
     write
+}
+
+/// Turns a put into a [restore request](Request::Restore).
+pub fn restore(mut put: Put, restore: Restore) -> Put {
+    put.request.restore = Some(Box::new(restore));
+    put
 }
 
 /// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it.

@@ -25,6 +25,10 @@ pub enum Request {
     Put(WriteRequest),
     /// Write a tombstone.
     Delete(WriteRequest),
+    /// Give a key all its values from a backup in one step, regardless of the bucket's limits. Needs the
+    /// role `admin` and a `guard`. Fails with `conflict` if the key has changed since `context` was read,
+    /// or if it has a record and there is no context.
+    Restore(WriteRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.
@@ -188,7 +192,7 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
     /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix
-    /// milliseconds, or zero. The first node sets it before it forwards the write, and a restore backdates
+    /// milliseconds, or zero. The first node sets it before it forwards the write, and `salvage` backdates
     /// its writes with it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
@@ -210,6 +214,9 @@ pub struct WriteRequest {
     pub if_version: Option<u64>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// Required in a [`Request::Restore`], and rejected in a put or a delete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<crate::Restore>>,
     /// What the sender assumed about the bucket when it planned the write. Since protocol 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<WriteGuard>,

@@ -105,7 +105,7 @@ impl<'a> Right<'a> {
             }
             // A plan names buckets in its warnings.
             Request::RingChange(request) if request.action.is_query() => Self::READ_ALL,
-            Request::RingChange(_) | Request::Access(_) => Self::ADMIN,
+            Request::RingChange(_) | Request::Access(_) | Request::Restore(_) => Self::ADMIN,
             Request::Maintenance(request) => Self::of_maintenance(&request.action),
         }
     }
@@ -128,6 +128,7 @@ impl<'a> Right<'a> {
             | MaintenanceRequest::Quarantine { .. }
             | MaintenanceRequest::Discard { .. }
             | MaintenanceRequest::TransferShare { percent: Some(_) }
+            | MaintenanceRequest::Finalize
             | MaintenanceRequest::Top
             | MaintenanceRequest::Slow { .. }
             | MaintenanceRequest::Drain { .. } => Self::ADMIN,
@@ -233,7 +234,7 @@ impl AccessTable {
         match response {
             Response::Buckets(buckets) => buckets.retain(|bucket| may_read(&bucket.name)),
             Response::Status(status) => {
-                for node in &mut status.nodes {
+                for node in status.nodes.iter_mut().chain(&mut status.departed) {
                     node.building.retain(|build| may_read(&build.bucket));
                 }
                 status.under_replicated.take_if(|short| {
