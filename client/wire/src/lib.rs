@@ -40,6 +40,7 @@ mod convergence;
 pub mod error;
 pub mod feed;
 pub mod frame;
+mod health;
 pub mod hello;
 pub mod limit;
 pub mod maintenance;
@@ -49,9 +50,11 @@ mod progress;
 pub mod query;
 pub mod request;
 pub mod response;
+mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
+pub mod upgrade;
 pub mod version;
 mod words;
 
@@ -70,6 +73,7 @@ pub use convergence::ConvergenceWait;
 pub use error::{ErrorBody, ErrorCode};
 pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
+pub use health::{ConditionKind, NodeCondition};
 pub use hello::{Hello, HelloError, HelloReply};
 pub use limit::Limit;
 pub use maintenance::*;
@@ -79,13 +83,14 @@ pub use progress::{JobKind, JobProgress, NodeJob};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,
-    Watched, WriteRequest,
+    Watched, WriteGuard, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,
     IndexBuild, KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply,
     RoundReport, SiteLag, UnderReplicated, WriteReply,
 };
+pub use restore::{Restore, RestoredSibling};
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
 pub use sites::{BadSites, Sites};

@@ -10,5 +10,7 @@ mod hardship;
 mod loads;
 mod lock;
 mod process;
+mod repeats;
+mod round_trip;
 mod stolen;
 mod swap;

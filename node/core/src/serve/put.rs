@@ -236,6 +236,7 @@ impl WriteOp {
             scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_skip_read(),
+            all_conflicts: false,
         };
         let read = cx.out.new_handle();
         let record_key = self.write.record_key.clone();
@@ -362,6 +363,7 @@ impl WriteOp {
         let intent = Intent {
             write: version,
             effect: write.effect,
+            restoration: write.restoration.clone(),
             base,
             gc_epoch,
             admission: Admission {
@@ -446,6 +448,8 @@ impl WriteOp {
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = version_set.shown_to_writer(self.write.op, own, now_ms);
+        // The sender of a restore knows the values, which may be very large.
+        let siblings = siblings.filter(|_| self.write.restoration.is_none());
         let default_number = self
             .changes
             .or_else(|| self.write.effect.rules().default_number);
@@ -461,6 +465,7 @@ impl WriteOp {
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
+            unread_context: None,
             resent: self.write.is_resent,
             number: version_set.rules().number().or(default_number),
         };
@@ -669,6 +674,13 @@ impl WriteOp {
     /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
     /// still count.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        // The new owner of a load starts to write as soon as the nodes have this configuration.
+        let write = &self.write;
+        if let Err(error) = cx.cluster.catalogue.check_guard(&write.bucket, write.guard)
+            && self.try_cancel(cx)
+        {
+            return self.fail(cx, error);
+        }
         self.quorum =
             cx.cluster
                 .joint_quorum(&self.write.record_key, self.write.threshold, self.scope);

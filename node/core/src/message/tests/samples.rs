@@ -688,6 +688,8 @@ fn ring() -> Vec<Message> {
         draining: false,
         job: Some(<_>::default()),
         share: <_>::default(),
+        obstacle: None,
+        unreachable_source: None,
     };
     let messages = [
         RingMessage::Prepare {
@@ -708,6 +710,7 @@ fn ring() -> Vec<Message> {
         RingMessage::Want,
         RingMessage::Confirm(Confirm { epoch }),
         RingMessage::Confirmed,
+        RingMessage::RaiseDirectory(quorate_ring::ClusterVersion::V2),
         RingMessage::Beat(progress),
         RingMessage::Staged(VALUE),
         RingMessage::StagedIs(9),

@@ -22,7 +22,7 @@ pub(crate) mod write;
 use std::{mem, sync::Arc};
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, Conflicts, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
@@ -32,8 +32,8 @@ use self::{
 };
 pub use self::{hashes::FieldHashes, state::Document};
 use super::interface::{
-    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
-    unsupported_update,
+    BucketRules, ConflictList, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart,
+    WriteRules, unsupported_update,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
@@ -77,16 +77,27 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
 }
 
 fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    effect_within(bucket, request, 1)
+}
+
+/// Returns the effect of a put by the `restore` command of 0.3.0, which needs higher limits.
+/// Delete this function together with [`RESTORE`](crate::model::gate::RESTORE).
+pub(crate) fn effect_of_old_restore(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<Effect, ErrorBody> {
+    effect_within(bucket, request, OUTGROWN_FACTOR)
+}
+
+/// Returns the effect of a request, with the limits on fields and bytes multiplied by `factor`.
+fn effect_within(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+    factor: u8,
+) -> Result<Effect, ErrorBody> {
     let is_unread = request.context.is_none();
-    // A restore sends blind puts under their old dates, so that they count as retries.
-    let (fields_max, bytes_max) = if request.blind && request.retry {
-        let bytes_max = bucket
-            .value_bytes_max
-            .saturating_mul(OUTGROWN_FACTOR.into());
-        (OUTGROWN_FIELDS_MAX, bytes_max)
-    } else {
-        (FIELDS_MAX, bucket.value_bytes_max)
-    };
+    let fields_max = FIELDS_MAX * usize::from(factor);
+    let bytes_max = bucket.value_bytes_max.saturating_mul(factor.into());
     let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
         (Update::Set, None) if is_unread && !request.blind => (EditKind::EmptyDelete, false, false),
@@ -162,8 +173,8 @@ impl RecordRules for Document {
         !self.has_dot(set, &|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
     }
 
-    fn conflicts(&self) -> Conflicts {
-        View::of(self).conflicts()
+    fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
+        View::of(self).conflicts(pointer_bytes_max)
     }
 
     /// Counts the top-level fields that have appeared or disappeared.
