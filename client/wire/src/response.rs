@@ -9,6 +9,7 @@ use super::{
     bucket::BucketInfo,
     error::ErrorBody,
     feed::FeedReply,
+    health::NodeCondition,
     maintenance::MaintenanceReply,
     name::Name,
     progress::{JobProgress, NodeJob},
@@ -116,6 +117,30 @@ pub struct WriteReply {
     /// True if the write has had several attempts, also between nodes. Its [writer](crate::op_id) retires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
+    /// Present if the values of other writers were [omitted](Self::omit_values). This context covers them,
+    /// so a session may use it for reads, but not for writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unread_context: Option<Bytes>,
+}
+
+impl WriteReply {
+    /// Reduces a response that is too large to the outcome of the write and its own version.
+    ///
+    /// A write with `context` would replace the omitted values unread. Therefore `context` becomes empty if
+    /// other writers contributed to them, except in strong buckets, where it is only a condition.
+    pub fn omit_values(&mut self) {
+        let is_foreign = |version: &Version| version.op_id != self.op_id && !version.tombstone;
+        if self.version.is_none() && self.siblings.iter().any(is_foreign) {
+            self.unread_context = Some(std::mem::take(&mut self.context));
+            // Without the document, clients would mistake its number of changed fields for a sum.
+            self.number = None;
+        }
+        self.siblings.retain(|version| version.op_id == self.op_id);
+        for version in &mut self.siblings {
+            version.value = None;
+            version.conflicts.clear();
+        }
+    }
 }
 
 /// A key in a listing.
@@ -385,6 +410,12 @@ pub struct NodeStatus {
     /// What keeps the node from collecting the tombstones that are due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gc_blocker: Option<GcBlocker>,
+    /// The node's health. Empty if it is healthy, has not responded, or runs release 0.3.0.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<NodeCondition>,
+    /// The nodes that were removed as dead, but have contacted this node within the last minute.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed_but_running: Vec<String>,
 }
 
 /// A member that blocks tombstone GC, which needs all members.
@@ -463,6 +494,9 @@ pub struct ClusterStatus {
     /// Set while the ring has fewer nodes than a bucket has replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under_replicated: Option<UnderReplicated>,
+    /// The former members that are still running, ordered by name. They are not in `nodes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub departed: Vec<NodeStatus>,
     /// The cluster version, which `quorate cluster finalize` raises.
     #[serde(default, skip_serializing_if = "is_first_version")]
     pub cluster_version: ClusterVersion,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
+use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
 use crate::{
     cluster::{
@@ -40,6 +40,7 @@ pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
 mod floors;
+mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
@@ -56,6 +57,18 @@ pub mod pending;
 const SITE_MEMBERS_MIN: usize = 3;
 /// The address that clients get for a removed member while its data still moves. Nobody can dial it.
 const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The observations from which `health` derives conditions.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// The conditions of this node that the server has observed.
+    pub(crate) of_host: Vec<NodeCondition>,
+    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
+    /// report, because a node whose disk hangs cannot adopt the next one.
+    obstacles: LiteMap<NodeId, ConditionKind>,
+    /// When each dead member last asked to join, which is its only sign of life.
+    removed_heard: LiteMap<NodeId, Instant>,
+}
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]
@@ -99,6 +112,7 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) host_status: HostStatus,
+    pub(crate) health: Health,
     /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
@@ -143,6 +157,7 @@ impl Cluster {
             drained: None,
             stopping: None,
             host_status: HostStatus::default(),
+            health: Health::default(),
             gaps: Vec::new(),
         };
         cluster.update_remote_members();

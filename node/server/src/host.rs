@@ -12,6 +12,7 @@ mod batch;
 pub(crate) mod batcher;
 mod gauges;
 mod grants;
+pub(crate) mod health;
 mod load;
 mod membership;
 mod op_ids;
@@ -31,7 +32,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -89,6 +90,8 @@ pub(super) struct Host {
     inner: Mutex<HostState>,
     /// The node's access table, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
+    /// The epoch of the node's configuration, likewise.
+    epoch: AtomicU64,
     /// Tells those who wait outside the node that `access` has changed.
     pub(super) access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
@@ -242,8 +245,8 @@ impl Dialler {
 pub(super) struct DiskSpace {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
-    /// True if the disk had fewer than `free_min` free bytes at the last check.
-    pub(super) is_low: AtomicBool,
+    /// Wakes the health monitor after each check of the disk.
+    pub(super) checked: Notify,
     pub(super) watchdog: Arc<Watchdog>,
 }
 
@@ -260,6 +263,7 @@ impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
             access: ArcSwap::new(parts.node.view().access().clone()),
+            epoch: AtomicU64::default(),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
@@ -315,6 +319,8 @@ impl Host {
         let now = self.clock.now();
         let result = feed(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
+        let epoch = inner.node.view().config().epoch.get();
+        self.epoch.store(epoch, Ordering::Release);
         self.process_outputs(&mut inner);
         let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
         let next = inner.node.poll_timeout();
@@ -372,7 +378,7 @@ impl Host {
         match request.recipient {
             Recipient::Nobody => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
-                Buffers::refuse_if_no_room(
+                Buffers::fit_response(
                     &batch.send_queue.pool,
                     &mut response,
                     batch.answer_bytes_max(),
@@ -665,7 +671,10 @@ impl Host {
         }
         DiskState {
             used: store.disk_bytes(),
-            free: fs4::available_space(&self.disk.dir).ok(),
+            free: self
+                .disk
+                .watchdog
+                .watch(|| fs4::available_space(&self.disk.dir).ok()),
             compaction: store.compaction(),
         }
     }
@@ -676,20 +685,6 @@ impl Host {
         let in_use = self.credentials_in_use();
         let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
-        if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
-            let free_mib = free.unwrap_or(0) >> 20;
-            let min_mib = self.disk.free_min >> 20;
-            if low {
-                tracing::warn!(
-                    free_mib,
-                    min_mib,
-                    "the disk is nearly full: this node rejects new values; delete data, free \
-                     space, or add nodes"
-                );
-            } else {
-                tracing::info!(free_mib, "the disk has space again");
-            }
-        }
         let credentials = self.credentials();
         let expiry = credentials.expiry();
         self.drive_node(|inner, _| {
@@ -712,6 +707,7 @@ impl Host {
             });
             inner.disk = disk;
         });
+        self.disk.checked.notify_one();
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
@@ -722,11 +718,6 @@ impl Host {
 
     pub(super) fn is_ready(&self) -> bool {
         self.inner().node.view().is_ready()
-    }
-
-    /// True while a read or a commit of the store hangs.
-    pub(super) fn is_disk_hanging(&self) -> bool {
-        self.disk.watchdog.has_hanging_call()
     }
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
@@ -745,7 +736,7 @@ impl Host {
 
     /// The epoch of the ring that this node has adopted.
     pub(super) fn ring_epoch(&self) -> u64 {
-        self.inner().node.view().config().epoch.get()
+        self.epoch.load(Ordering::Acquire)
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -19,9 +19,12 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         indexed_queue::IndexedQueue,
+        limits::RECORD_METADATA_BYTES,
         versions::{
-            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite, counter::Base,
-            mode::Effect, strong::Round,
+            Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite,
+            counter::Base,
+            mode::{Effect, document::edit::EditKind, restore::Restoration},
+            strong::Round,
         },
     },
     storage::{RecordKey, Ticket, format::Record, pieces},
@@ -157,12 +160,35 @@ impl Caller {
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
     pub(crate) effect: Effect,
+    /// Present if the effect is a restore.
+    pub(crate) restoration: Option<Arc<Restoration>>,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
     pub(crate) admission: Admission,
+}
+
+impl Intent {
+    /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.
+    pub(super) fn record_bytes_max(&self) -> usize {
+        let mut values_max = self.admission.siblings_bytes_max;
+        let adds_data = if let Effect::EditDocument(edit) = self.effect {
+            values_max = values_max.max(edit.bytes_max as usize);
+            edit.kind != EditKind::Renew
+        } else {
+            matches!(
+                self.effect,
+                Effect::AddSibling | Effect::AddMember | Effect::Overwrite | Effect::Increment(_)
+            )
+        };
+        if adds_data && self.write.value.is_some() {
+            values_max + RECORD_METADATA_BYTES
+        } else {
+            usize::MAX
+        }
+    }
 }
 
 /// A request to vote on the fold of a counter.

@@ -5,10 +5,14 @@
 //!
 //! Not decided here: which node coordinates the write (`begin`), and whether its condition holds.
 
+mod restore;
+
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteRequest,
-    name::SORT_BYTES_MAX, request::SEEN_MAX,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteGuard,
+    WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -20,10 +24,11 @@ use crate::{
     },
     message::Principal,
     model::{
+        gate,
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, Effect, EffectOf, Protocol, TtlStart},
+            mode::{self, Effect, EffectOf, Protocol, TtlStart, restore::Restoration},
             strong::{self, apply},
         },
     },
@@ -39,6 +44,8 @@ pub(crate) enum Arrival {
     Put,
     /// As a client's delete.
     Delete,
+    /// As a client's restore request.
+    Restore,
     /// From another node, which may ask this one to coordinate as a fallback.
     Forwarded { is_fallback: bool },
 }
@@ -62,6 +69,8 @@ pub(crate) struct EventualWrite {
     pub(crate) value: Option<Bytes>,
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: Effect,
+    /// Present if the effect is a restore.
+    pub(crate) restoration: Option<Arc<Restoration>>,
     /// True if an earlier attempt may have been applied, and not only the operation id be old.
     pub(crate) is_resent: bool,
     pub(crate) precondition: Precondition,
@@ -74,6 +83,7 @@ pub(crate) struct EventualWrite {
     pub(crate) sites: u8,
     /// True if fallbacks may stand in for owners that are down or silent.
     pub(crate) sloppy: bool,
+    pub(crate) guard: Option<WriteGuard>,
 }
 
 /// An operation on a strong key.
@@ -93,6 +103,7 @@ struct CommonParts {
     op: OpId,
     context: Context,
     timing: Timing,
+    guard: Option<WriteGuard>,
 }
 
 /// Checks a write. Also records the time of its first attempt in `request`, so that every node to
@@ -103,6 +114,7 @@ pub(crate) fn validate(
     request: &mut WriteRequest,
     arrival: Arrival,
 ) -> Result<ValidWrite, ErrorBody> {
+    restore::check_request(cx, request, arrival)?;
     match (arrival, &request.value) {
         (Arrival::Put, None) => return Err(invalid("a put needs a value")),
         (Arrival::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
@@ -118,6 +130,9 @@ pub(crate) fn validate(
         // Every site serves the loaded contents from the swap on.
         request.sites = Some(Sites::All);
     }
+    let guard = request.guard;
+    cx.cluster.catalogue.check_guard(&bucket, guard)?;
+    request.guard = guard.filter(|_| gate::LOAD_TICKETS.is_open(cx.cluster.version()));
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -170,9 +185,14 @@ pub(crate) fn validate(
         op,
         context,
         timing,
+        guard,
     };
+    if request.restore.is_some() {
+        return restore::validate(parts, request, arrival);
+    }
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
+            let effect_of = restore::effect_for_old_cli(cx, &parts, request).unwrap_or(effect_of);
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
@@ -230,9 +250,9 @@ fn validate_eventual(
         return Err(mode::bucket_error(info, why));
     }
     let size = request.value.as_ref().map_or(0, Bytes::len);
-    if size > info.value_bytes_max as usize {
+    if size > info.value_bytes_max as usize && request.restore.is_none() {
         return Err(invalid(format!(
-            "a value in bucket {:?} must be at most {} bytes, not {size}",
+            "a value in bucket {:?} must be at most {} bytes, not {size} (limit value_bytes_max)",
             info.name, info.value_bytes_max
         )));
     }
@@ -253,6 +273,7 @@ fn validate_eventual(
         value: request.value.clone(),
         content_type: request.content_type.clone(),
         effect,
+        restoration: None,
         is_resent: request.resent,
         precondition: match request.condition {
             Condition::None if !effect.rules().replaces_context && request.context.is_some() => {
@@ -269,6 +290,7 @@ fn validate_eventual(
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,
         record_key: parts.record_key,
+        guard: parts.guard,
         op: parts.op,
         context: parts.context,
     })

@@ -326,7 +326,7 @@ impl QuicAcceptor {
         // The peer may have connected just before the cluster version rose. Its heartbeats prompt the check.
         let is_outdated =
             || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
-        link.reconnect_now();
+        link.reconnect_now(connection.remote_address());
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
         set_receive_window(connection, self.host.buffers.budget.peer_window(peers));

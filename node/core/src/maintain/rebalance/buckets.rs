@@ -1,15 +1,15 @@
 //! Decides when a change of the buckets, or of access, is proposed.
 //!
-//! A node proposes bucket changes one at a time, in a stable ring, on top of the latest agreed cluster
-//! configuration. If Paxos chooses another configuration instead, the node proposes the change again.
-//! A new bucket, a change of access and each step of an open load are also proposed during a ring change.
+//! A node proposes bucket changes one at a time, on top of the latest agreed cluster configuration. If Paxos
+//! chooses another configuration instead, the node proposes the change again. Some changes wait until a
+//! ring change has ended: see `Definition::needs_stable_ring`.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`progress`, like any other configuration).
 
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
-    AccessChange, BucketChange, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+    AccessChange, BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
     bulk_load::LoadChange,
 };
 
@@ -19,34 +19,19 @@ use crate::{
         lifecycle::directory::Directory,
         rebalance::{
             change::RingChange,
-            define::{DefineOp, Definition, Outcome},
+            define::{DefineOp, Definition, Outcome, catalogue_to_change, next_epoch},
             finalize,
             floors::catalogue_for_epoch,
             voting::VotersUp,
         },
     },
+    model::gate,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::Operations,
     },
 };
-
-fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
-    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
-}
-
-/// Returns the catalogue that a bucket change edits. While placements change, that is the stored one: the one
-/// in force may have the new replica counts, and writes still need the old ones too.
-fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
-    let config = &cx.cluster.config;
-    if config.is_changing_placements()
-        && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
-    {
-        return stored;
-    }
-    catalogue_for_epoch(cx, next_epoch(cx))
-}
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.
 fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {
@@ -60,11 +45,17 @@ fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterC
 /// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.
 fn plan_confirmed_stop(
     cx: &Cx<'_>,
-    name: &str,
+    bucket: &BucketInfo,
     epoch: RingEpoch,
 ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
-    let info = next.confirm_stop(name, epoch)?;
+    let name = &bucket.name;
+    let mut info = next.confirm_stop(name, epoch)?;
+    // A client whose load was taken over meanwhile must not get the new owner's ticket.
+    let ticket = |info: &BucketInfo| info.open_load().map(|load| load.ticket);
+    if ticket(&info) != ticket(bucket) {
+        info.clone_from(bucket);
+    }
     let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
     let config = cx.cluster.config.defining(next.to_bytes().into(), note);
     Ok((config, Outcome::Bucket(Box::new(info))))
@@ -95,9 +86,7 @@ impl RingChange {
                 Definition::Bucket { name, change } => {
                     self.plan_bucket_change(cx, directory, key, name, change)
                 }
-                Definition::Stopped { bucket, epoch } => {
-                    plan_confirmed_stop(cx, &bucket.name, *epoch)
-                }
+                Definition::Stopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
                 Definition::Access(change) => self.plan_access_change(cx, directory, change),
                 Definition::Version { raised } => finalize::plan(cx, raised),
             };
@@ -138,6 +127,11 @@ impl RingChange {
             BucketChange::DropIndex(index) => next.drop_index(name, index)?,
             BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
         };
+        if matches!(change, BucketChange::Load(LoadChange::Begin { .. }))
+            && gate::LOAD_TICKETS.is_open(cx.cluster.version())
+        {
+            next.keep_pending_stop(name, &cx.cluster.catalogue);
+        }
         self.check_majority(cx, directory, "buckets")?;
         // Another node may propose the same change. Put the request's id into the configuration's
         // note, to tell afterwards whose proposal was chosen.
