@@ -135,6 +135,11 @@ impl Resolver {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Returns the addresses that a connection to `name` would try; empty if none is known.
+    pub async fn addresses(&self, name: &str) -> Vec<SocketAddr> {
+        self.resolve(name).await.addresses
+    }
+
     /// Looks `name` up. Waits at most [`HEAD_START`] if an address is remembered.
     pub(super) async fn resolve(&self, name: &str) -> Resolution {
         if let Some(entry) = self.entry(name) {

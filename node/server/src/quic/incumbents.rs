@@ -14,14 +14,11 @@ use std::{
 use quinn::{Connection, ConnectionError, Endpoint};
 use quorate_client::{
     tls::Alpn,
-    transport::{close, connect_any},
+    transport::{Resolver, close, connect_any},
 };
 use quorate_ring::NodeId;
 use quorate_wire::{Hello, PeerHello};
-use tokio::{
-    net::lookup_host,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use crate::{
     access::user::User,
@@ -79,8 +76,8 @@ impl Incumbents {
         let known = self.known().get(&id).copied();
         let is_new = known.is_none_or(|known| known.process != caller.process);
         if is_new && known.is_none_or(|known| known.address != caller.address) {
-            let found = timeout(LOOKUP_TIMEOUT, lookup_host(listed)).await;
-            let mut addresses: Vec<_> = found.into_iter().flatten().flatten().collect();
+            let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
+            let mut addresses = found.unwrap_or_default();
             if addresses.contains(&caller.address) {
                 addresses.clear();
             }
