@@ -6,9 +6,9 @@ use bytes::Bytes;
 use quorate_core::storage::Table;
 use quorate_sim::{Options, options::SiteOptions, story::Story, world::clock::unix_ms};
 use quorate_wire::{
-    BucketChange, BucketOptions, ErrorCode, FeedRequest, GetReply, GetRequest, IndexInfo, Mode,
-    QueryRequest, Range, Request, Response, Source, TermKind, Update, Version, WaitRequest,
-    Watched, WriteRequest,
+    BucketChange, BucketOptions, Condition, ErrorCode, FeedRequest, GetReply, GetRequest,
+    IndexInfo, Mode, QueryRequest, Range, Request, Response, Sites, Source, TermKind, Update,
+    Version, WaitRequest, Watched, WriteRequest,
 };
 use serde_json::{Value, json};
 
@@ -480,4 +480,26 @@ fn a_deleted_or_expired_document_leaves_the_disks_and_an_empty_one_stays() {
         assert!(profile.holders(Table::Index).is_empty());
     }
     profile.shows(json!({}), json!({}));
+}
+
+#[test]
+fn a_write_for_all_sites_reads_all_sites() {
+    for is_conditional in [false, true] {
+        let mut profile = Profile::apart(json!({"a": 1}));
+        let context = profile.get(EU).context;
+        let mut write = WriteRequest {
+            sites: Some(Sites::All),
+            ..profile.request(json!({"city": null}))
+        };
+        profile.patch(US, json!({"city": "Oslo"}));
+        profile.story.world.network.restore_links();
+        if is_conditional {
+            (write.context, write.condition) = (context, Condition::IfMatch);
+            let answer = profile.ask(EU, Request::Put(write));
+            assert!(matches!(answer, Response::Error(error) if error.code == ErrorCode::Conflict));
+        } else {
+            profile.send(EU, write);
+            profile.shows(json!({"a": 1}), json!({}));
+        }
+    }
 }

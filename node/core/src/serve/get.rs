@@ -60,13 +60,11 @@ pub(crate) fn validate_and_start(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     let (bucket, record_key) = resolve_key(cx, &get.bucket, &get.key, &get.sort)?;
-    let mut rules = read_rules(cx, &bucket, get.r, get.pr)?;
+    let rules = read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(quorum_options_error(&bucket));
     }
-    rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
-    // Who asks several sites wants what their owners hold, and not what is within reach.
-    rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
+    let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
     let seen = if bucket.rules().uses_consensus() {
         VersionVector::new()
     } else {

@@ -236,7 +236,8 @@ impl WriteOp {
             scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_skip_read(),
-        };
+        }
+        .in_sites(self.sites_to_read(), &self.write.bucket.info);
         let read = cx.out.new_handle();
         let record_key = self.write.record_key.clone();
         let op = ReadOp::start(
@@ -248,6 +249,18 @@ impl WriteOp {
             now + time,
         );
         op.map(|op| cx.spawn(read, op)).is_ok()
+    }
+
+    /// Returns how many sites the preceding read asks: those of the write, if the read decides what the write
+    /// does. Looking for earlier attempts or timestamps is not worth a round trip to another site.
+    fn sites_to_read(&self) -> u8 {
+        let decides = match self.write.effect.rules().first_read {
+            FirstRead::No | FirstRead::IfStrictMajority => {
+                self.write.precondition != Precondition::None
+            }
+            FirstRead::LikeGet { .. } | FirstRead::Always => true,
+        };
+        if decides { self.scope.count } else { 1 }
     }
 
     const fn reads_like_get(&self) -> bool {
@@ -303,13 +316,8 @@ impl WriteOp {
         };
         self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
         let rules = self.write.bucket.rules();
-        // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
-        let is_undecided = self.write.precondition == Precondition::Absent
-            && base
-                .as_ref()
-                .is_some_and(|base| cx.time_for_expiry(base).is_none());
         let is_blind = self.write.effect.rules().needs_time && cx.cluster_time_ms().is_none();
-        let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
+        let stamp = if self.write.timing.lacks_time || is_blind {
             Err(Limit::ClocksCompared)
         } else {
             rules.stamps_writes.then(|| cx.next_stamp()).transpose()

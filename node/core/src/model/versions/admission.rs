@@ -25,7 +25,7 @@ pub(crate) struct Admission {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Precondition {
     None,
-    /// The key must have a live value, and the write's causal context must cover all its versions.
+    /// A read must show the same values as the one that returned the write's causal context.
     Match,
     /// The key must have no live value.
     Absent,
@@ -62,10 +62,14 @@ impl Admission {
             };
         };
         check_growth(local)?;
+        // Like a read, a condition needs the cluster's time if a value can expire.
+        if self.precondition != Precondition::None && write.now_ms == 0 && local.can_expire() {
+            return Err(Refusal::Limit(Limit::ClocksCompared));
+        }
         let live = local.live_values(write.now_ms).next().is_some();
         let holds = match self.precondition {
             Precondition::None => true,
-            Precondition::Match => local.rules().is_as_read(local, &write.context),
+            Precondition::Match => local.matches(&write.context, write.now_ms),
             Precondition::Absent => !live,
         };
         if holds {

@@ -280,16 +280,38 @@ impl VersionSet {
     /// Returns the context for a reader who is shown the values that are live at `now_ms`.
     #[must_use]
     pub fn context_at(&self, now_ms: u64) -> Context {
-        let shown = self
-            .shown_values(now_ms)
-            .map(|(dot, sibling)| self.rules().shown_hash(dot, sibling))
-            .reduce(|a, b| a.wrapping_add(b).max(1));
+        let shown = self.shown_hash(now_ms);
         let context = self.context();
         Context {
             shown: shown.unwrap_or(0),
             fields: shown.map(|_| context.fields).unwrap_or_default(),
             ..context
         }
+    }
+
+    /// Hashes the values that a reader is shown at `now_ms`. `None` if there are none.
+    fn shown_hash(&self, now_ms: u64) -> Option<u32> {
+        self.shown_values(now_ms)
+            .map(|(dot, sibling)| self.rules().shown_hash(dot, sibling))
+            .reduce(|a, b| a.wrapping_add(b).max(1))
+    }
+
+    /// True if `If-Match` passes at `now_ms`: nothing was written or has expired since `context` was read.
+    pub(super) fn matches(&self, context: &Context, now_ms: u64) -> bool {
+        let shown = self.shown_hash(now_ms).unwrap_or(0);
+        let has_expired = |one: &Sibling| one.expires_at_ms.is_some() && !one.is_live_value(now_ms);
+        // A renewal changes the hash too, but leaves earlier contexts valid.
+        let may_be_renewed = !context.vector.dominates(&self.vector)
+            && self
+                .live_values(now_ms)
+                .any(|(_, live)| live.renewed_at_ms > 0);
+        let shows_the_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed
+        {
+            shown == context.shown
+        } else {
+            (shown == 0) == (context.shown == 0)
+        };
+        shows_the_same && self.rules().is_as_read(self, context)
     }
 
     /// Returns a copy with every value replaced by one zero byte, for scans and digest reads. Empty values

@@ -26,7 +26,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Response};
 
 use self::call::{Answer, FetchedCopy, ReadCall};
 use crate::{
@@ -80,6 +80,16 @@ pub(crate) struct ReadRules {
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
     /// answer, because fallback nodes hold only hints of recent writes.
     pub(crate) trusts_absence: bool,
+}
+
+impl ReadRules {
+    /// Returns the rules for a read of `count` sites.
+    pub(crate) fn in_sites(mut self, count: u8, bucket: &BucketInfo) -> Self {
+        self.scope.count = count;
+        // A reader of several sites wants what their owners hold, and not just what is reachable.
+        self.sloppy &= count == 1 || bucket.site_count() == 1;
+        self
+    }
 }
 
 #[derive(Debug)]

@@ -159,7 +159,7 @@ impl RecordRules for Document {
     /// A delete leaves no dot, so this also compares what the writer was shown.
     fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
         let is_same = || !set.is_all_tombstones() && context.fields == View::of(self).hashes();
-        !self.has_dot(set, &|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
+        !self.has_edit(|dot| !context.vector.covers(dot)) && (context.shown == 0 || is_same())
     }
 
     fn conflicts(&self) -> Conflicts {
@@ -189,6 +189,12 @@ impl RecordRules for Document {
 }
 
 impl Document {
+    /// True if the dot of some entry passes the test. Renewals do not count: they leave contexts valid.
+    fn has_edit(&self, test: impl Fn(Dot) -> bool) -> bool {
+        self.root
+            .has_entry(|entry| !entry.is_renewal() && test(entry.source.dot))
+    }
+
     /// Computes the version that the rest of the node sees.
     fn version(&self) -> (Dot, Sibling) {
         let view = View::of(self);

@@ -188,7 +188,7 @@ pub(crate) trait RecordRules {
         set.siblings().any(|(dot, _)| test(dot))
     }
 
-    /// True if the key has not changed since `context` was read.
+    /// True if no put or delete has changed the key since `context` was read.
     fn is_as_read(&self, set: &VersionSet, context: &Context) -> bool {
         !self.has_dot(set, &|dot| !context.vector.covers(dot))
     }

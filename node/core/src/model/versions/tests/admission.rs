@@ -137,3 +137,30 @@ fn siblings_that_differ_are_not_renewed() {
         assert_eq!(check(Some(&both), &renewal), outcome);
     }
 }
+
+#[test]
+fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
+    let mut minter = minter(1);
+    let mut expiring = write(1, Some("milk"));
+    let end_ms = expiring.now_ms + 10;
+    expiring.expires_at_ms = Some(end_ms);
+    let alone = coordinated(None, &mut minter, expiring);
+    let with_sibling = put(Some(&alone), &mut minter, 2, &[], Some("eggs"));
+    for state in [&alone, &with_sibling] {
+        for (read_ms, now_ms, outcome) in [
+            (end_ms - 2, end_ms - 1, Ok(())),
+            (end_ms - 1, end_ms, Err(Refusal::PreconditionFailed)),
+            (end_ms, end_ms + 1, Ok(())),
+            (end_ms - 1, 0, Err(Refusal::Limit(Limit::ClocksCompared))),
+        ] {
+            let mut next = intent(3, Some("tea"), false, 100);
+            next.admission.precondition = Precondition::Match;
+            next.write.context = state.context_at(read_ms);
+            next.write.now_ms = now_ms;
+            let mut state = state.clone();
+            assert_eq!(check(Some(&state), &next), outcome);
+            state.expire(now_ms);
+            assert_eq!(check(Some(&state), &next), outcome);
+        }
+    }
+}

@@ -225,7 +225,6 @@ impl Editor<'_> {
         hides.retain(|tag| entries.iter().any(|entry| entry.source.tag == *tag));
         hides.sort_unstable();
         hides.dedup();
-        let at = entries.partition_point(|entry| entry.source.dot < self.source.dot);
         let entry = Entry {
             source: self.source,
             content,
@@ -233,7 +232,7 @@ impl Editor<'_> {
             is_reserve: false,
             hides: hides.into(),
         };
-        entries.insert(at, entry);
+        field.insert(entry);
     }
 }
 

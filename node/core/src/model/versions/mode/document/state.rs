@@ -18,6 +18,9 @@ use crate::model::versions::{
 pub(crate) struct Tag(pub(crate) u64);
 
 impl Tag {
+    /// The tag of all [renewal entries](Entry::renewal). Only their dots tell whether they were replaced.
+    const RENEWAL: Self = Self(0);
+
     pub(super) fn of(op: OpHash, request_hash: u32) -> Self {
         Self(xxh3_64_with_seed(&op.to_bytes(), request_hash.into()))
     }
@@ -80,6 +83,27 @@ pub(crate) struct Entry {
     pub(crate) hides: Box<[Tag]>,
 }
 
+impl Entry {
+    /// Returns the entry that a renewal adds to the root. It carries the new expiry even if concurrent writes
+    /// replace all other entries. As a reserve without content, it cannot undo a concurrent delete.
+    pub(super) fn renewal(source: Source, expiry: Expiry) -> Self {
+        Self {
+            source: Source {
+                tag: Tag::RENEWAL,
+                ..source
+            },
+            content: Content::Expired,
+            expiry,
+            is_reserve: true,
+            hides: Box::default(),
+        }
+    }
+
+    pub(super) fn is_renewal(&self) -> bool {
+        self.source.tag == Tag::RENEWAL
+    }
+}
+
 /// A field with all that is nested in it. Only the root may be empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Field {
@@ -130,6 +154,13 @@ impl Field {
     fn position(&self, name: &[u8]) -> Result<usize, usize> {
         self.children
             .binary_search_by(|child| child.name[..].cmp(name))
+    }
+
+    /// Adds an entry whose dot this field does not have.
+    pub(super) fn insert(&mut self, entry: Entry) {
+        let is_lower = |held: &Entry| held.source.dot < entry.source.dot;
+        let at = self.entries.partition_point(is_lower);
+        self.entries.insert(at, entry);
     }
 
     /// Adds an empty child for each of the distinct `names` that has none.

@@ -7,13 +7,13 @@ use quorate_wire::{IdParts, Limit};
 
 use super::{
     edit::{Edit, EditKind, Editor, OUTGROWN_FIELDS_MAX, Sight, baseline},
-    state::{Content, Document, Expiry, Source, Tag},
+    state::{Content, Document, Entry, Expiry, Source, Tag},
     view::{Size, View},
 };
 use crate::model::{
     json,
     versions::{
-        admission::{Admission, Refusal},
+        admission::{Admission, Precondition, Refusal},
         context::Context,
         dot::short_hash,
         mint::{Coordinated, Minter, VersionWrite, coordinate},
@@ -41,7 +41,7 @@ pub(crate) fn apply(
     }
     write.value.take_if(|_| edit.kind == EditKind::Renew);
     if before.knows(write.op).is_none() {
-        check_applicable(before, &write, edit)?;
+        check_applicable(before, &write, admission, edit)?;
         admission.check(local, &write)?;
     }
     let object = write
@@ -63,7 +63,7 @@ pub(crate) fn apply(
     };
     let is_live = before.live_values(write.now_ms).next().is_some();
     let view = View::of(old);
-    let expiry = next_expiry(view.expiry(), is_live, &write, edit);
+    let expiry = next_expiry(old, is_live, &write, edit);
     let mut new = with_expiry(old, is_live.then_some(expiry), write.now_ms);
     let has_expired = !is_live && view.expiry().is_some();
     let baseline = if edit.kind != EditKind::Put {
@@ -96,6 +96,11 @@ pub(crate) fn apply(
         is_rank_certain: write.sent_ms.is_none() || has_dated_id(&write),
     };
     editor.apply(&mut new.root, &object);
+    if let Some(renewal) = renewal_in_force(old, &editor)
+        && View::of(&new).shown(&new.root).is_some()
+    {
+        new.root.insert(renewal);
+    }
     version_set.set_document(new.into());
     if write.value.is_some() {
         check_growth(before, version_set, admission, edit)?;
@@ -103,7 +108,16 @@ pub(crate) fn apply(
     Ok(coordinated)
 }
 
-/// Returns a copy whose live entries have this expiry, which is `None` if the document has expired.
+/// Returns the entry of the renewal that has set the expiry which holds after a write, if a renewal has.
+fn renewal_in_force(old: &Document, editor: &Editor<'_>) -> Option<Entry> {
+    let is_in_force = |entry: &&Entry| entry.is_renewal() && entry.expiry == editor.expiry;
+    let held = old.root.entries.iter().find(is_in_force).cloned();
+    let is_renewal = editor.kind == EditKind::Renew;
+    held.or_else(|| is_renewal.then(|| Entry::renewal(editor.source, editor.expiry)))
+}
+
+/// Returns a copy whose live entries have this expiry, which is `None` if the document has expired. The copy
+/// has no renewal entries.
 ///
 /// The entries of the last expiry stay for a while, without content. To drop them would be a delete, and that
 /// would win over a renewal on the other side of a partition.
@@ -112,6 +126,7 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
     let ended = view.expiry().filter(|_| expiry.is_none());
     let kept_ms = now_ms.saturating_sub(EXPIRED_KEPT_MS)..=now_ms;
     let mut new = old.clone();
+    new.root.entries.retain(|entry| !entry.is_renewal());
     new.root.change_entries(&|entries| {
         entries.retain(|entry| {
             match (expiry, ended) {
@@ -145,16 +160,28 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
 }
 
 /// Refuses a new write that `before` cannot take.
-fn check_applicable(before: &VersionSet, write: &VersionWrite, edit: Edit) -> Result<(), Refusal> {
+fn check_applicable(
+    before: &VersionSet,
+    write: &VersionWrite,
+    admission: &Admission,
+    edit: Edit,
+) -> Result<(), Refusal> {
     if write.now_ms == 0 && before.can_expire() && write.value.is_some() {
         return Err(Refusal::Limit(Limit::ClocksCompared));
     }
+    let is_live = before.live_values(write.now_ms).next().is_some();
     if edit.kind == EditKind::Renew {
-        return before
-            .live_values(write.now_ms)
-            .next()
-            .map(drop)
-            .ok_or(Refusal::NoValue);
+        return is_live.then_some(()).ok_or(Refusal::NoValue);
+    }
+    // A document whose tombstone was collected only seems to be behind. Its condition simply fails.
+    let is_unseen = |dot| !write.context.vector.covers(dot);
+    if admission.precondition == Precondition::Match
+        && (!is_live
+            || before
+                .document()
+                .is_some_and(|held| held.has_edit(is_unseen)))
+    {
+        return Ok(());
     }
     // Fields have no tombstones, so a coordinator cannot replace a value that it has not received.
     if write.context.shown != 0 && !before.vector.dominates(&write.context.vector) {
@@ -213,11 +240,20 @@ fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a
 }
 
 /// Returns the document's expiry after a write. `is_live` tells whether the document has a value before.
-fn next_expiry(held: Option<Expiry>, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
+fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
     let date_ms = write.written_at_ms;
     // A retry must not undo a later renewal. A whole put restores an old document under its old date.
     let yields = write.repeated && edit.kind != EditKind::WholePut;
-    let least_ms = match held {
+    let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
+    let never = |set_at_ms| Expiry {
+        set_at_ms,
+        ..Expiry::UNSET
+    };
+    let least_ms = match View::of(old).expiry() {
+        // The document may have been renewed elsewhere, so this outranks only the expiry that has passed.
+        Some(held) if !is_live && has_no_ttl && held.end_ms <= date_ms => {
+            return never(held.set_at_ms.saturating_add(1));
+        }
         Some(held) if !is_live => held
             .end_ms
             .min(write.now_ms)
@@ -225,8 +261,8 @@ fn next_expiry(held: Option<Expiry>, is_live: bool, write: &VersionWrite, edit: 
         Some(held) if !edit.sets_expiry || yields && date_ms < held.set_at_ms => return held,
         // An expiry wins over those that its write has seen, whatever their dates.
         Some(held) => held.set_at_ms.saturating_add(1),
-        // The document may exist elsewhere, and then keeps its expiry.
-        None if !edit.sets_expiry && write.expires_at_ms.is_none() => return Expiry::UNSET,
+        // The document may exist elsewhere, and then keeps its expiry, unless that precedes the last delete.
+        None if has_no_ttl => return never(old.deleted_at_ms.min(date_ms)),
         None => 0,
     };
     Expiry {

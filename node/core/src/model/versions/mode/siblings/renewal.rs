@@ -34,14 +34,12 @@ pub(crate) fn renew(
     let local = local.ok_or(Refusal::NoValue)?;
     let now_ms = write.now_ms;
     // The write takes a dot, but has no value, and replaces none.
-    let seen = mem::take(&mut write.context).vector;
+    let context = mem::take(&mut write.context);
     write.value = None;
     if local.knows(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
         let first = live.next().ok_or(Refusal::NoValue)?;
-        if admission.precondition == Precondition::Match
-            && local.siblings().any(|(dot, _)| !seen.covers(dot))
-        {
+        if admission.precondition == Precondition::Match && !local.matches(&context, now_ms) {
             return Err(Refusal::PreconditionFailed);
         }
         if live.any(|other| other.value != first.value || other.content_type != first.content_type)

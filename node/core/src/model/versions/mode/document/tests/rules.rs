@@ -302,11 +302,94 @@ fn a_renewal_keeps_the_whole_document_although_a_replica_has_expired_it() {
     assert_eq!(replicas.heal(), r#"{"a":0,"b":1}"#);
     assert!(!replicas.states[0].expire(NOW_MS + 49));
     assert!(replicas.states[0].expire(NOW_MS + 50));
-    assert_eq!(
-        replicas.states[0].siblings[0].0,
-        replicas.states[1].siblings[0].0
-    );
     assert_eq!(replicas.heal(), "");
+}
+
+#[test]
+fn removing_an_expired_document_keeps_its_dot() {
+    let [mut removed, held, _] = starting_with(&put(0, r#"{"a":0}"#).until(10)).states;
+    assert!(removed.expire(NOW_MS + 10));
+    assert_eq!(removed.siblings[0].0, held.siblings[0].0);
+}
+
+fn renew(at: u64, end: u64) -> Request {
+    Request::new(EditKind::Renew, at, "").until(end)
+}
+
+#[test]
+fn no_write_without_a_ttl_undoes_a_concurrent_renewal() {
+    let first = put(0, r#"{"a":0}"#);
+    for first in [first.clone().until(10), first.clone().until(90), first] {
+        for write in [
+            patch(4, r#"{"a":1}"#),
+            patch(6, r#"{"a":null}"#),
+            patch(15, r#"{"a":1}"#),
+            put(6, r#"{"b":1}"#).after(&starting_with(&first).context(1)),
+        ] {
+            let mut replicas = starting_with(&first);
+            replicas.write(0, &renew(5, 50));
+            replicas.write(1, &write);
+            replicas.heal();
+            assert_eq!(
+                replicas.states[0].expires_at_ms(),
+                Some(NOW_MS + 50),
+                "{write:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_renewal_outlasts_the_copy_of_a_patch_that_has_seen_it() {
+    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
+    let twice = patch(2, r#"{"a":1}"#);
+    replicas.write(0, &renew(1, 50));
+    replicas.write(0, &twice.resent());
+    replicas.write(1, &twice);
+    replicas.write(1, &patch(3, r#"{"a":2}"#));
+    assert_eq!(replicas.heal(), r#"{"a":2}"#);
+    assert_eq!(replicas.states[0].expires_at_ms(), Some(NOW_MS + 50));
+}
+
+#[test]
+fn a_renewal_neither_undoes_a_concurrent_delete_nor_applies_to_the_next_document() {
+    assert_eq!(merge_of(&[renew(2, 50)], &[delete(1)]), "");
+    for is_merged_first in [false, true] {
+        let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
+        replicas.write(0, &renew(1, 50));
+        replicas.write(1, &delete(2));
+        if is_merged_first {
+            replicas.heal();
+        }
+        replicas.write(1, &patch(3, r#"{"b":1}"#));
+        assert_eq!(replicas.heal(), r#"{"b":1}"#);
+        assert!(!replicas.states[0].can_expire());
+    }
+}
+
+#[test]
+fn renewals_do_not_accumulate() {
+    let mut replicas = starting_with(&put(0, "{}"));
+    for at in 1..10 {
+        replicas.write(0, &renew(at, at + 2));
+    }
+    assert_eq!(replicas.states[0].document().unwrap().root.entries.len(), 2);
+}
+
+#[test]
+fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed_one() {
+    let mut replicas = starting_with(&put(0, r#"{"a":0}"#).until(10));
+    let mut request = patch(11, r#"{"b":1}"#).after(&replicas.context(0));
+    request.precondition = Precondition::Match;
+    replicas.states[1] = <_>::default();
+    for at in [0, 1] {
+        assert_eq!(
+            replicas.try_write(at, &request),
+            Err(Refusal::PreconditionFailed)
+        );
+    }
+    replicas.write(2, &renew(5, 50));
+    replicas.write(2, &request);
 }
 
 #[test]
