@@ -8,6 +8,7 @@ pub(crate) mod counters;
 pub(crate) mod documents;
 pub mod feeds;
 pub mod history;
+pub(crate) mod lifetimes;
 mod listings;
 pub mod operator;
 pub mod overlap;

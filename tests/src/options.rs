@@ -408,6 +408,7 @@ impl Options {
             .with_small_rings()
             .with_data()
             .with_sites()
+            .with_lifetimes()
             .with_small_pages()
             .with_few_circles()
     }
@@ -418,6 +419,7 @@ impl Options {
     pub fn with_extras(mut self, extras: Extras) -> Self {
         if extras != Extras::NONE {
             self.extras = extras;
+            self.data.lifetimes = false;
             self.classes.bit_rot = false;
             self.classes.silent_loss = false;
             self.classes.misdirected = false;

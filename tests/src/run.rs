@@ -86,6 +86,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.query_some();
     world.count_some();
     world.use_some_document();
+    world.plan_lifetimes();
     world.plan_consumers();
     world.plan_convergence();
     world.probe_overlap();
@@ -177,6 +178,7 @@ impl World {
         self.expire()?;
         self.scrub_everything()?;
         self.verify_everything()?;
+        self.read_timed_keys();
         self.list_everything()?;
         self.query_everything()?;
         self.follow_to_the_end()?;
@@ -488,6 +490,7 @@ impl World {
             ("deaths", self.deaths),
             ("definitions", self.bucket_changes.history.changes()),
             ("swaps", self.swaps.oracle.count),
+            ("rollbacks", self.swaps.oracle.rollbacks.count()),
             ("tokens", self.tokens.oracle.count()),
             ("lost", net.lost),
             ("cut", net.cut),
@@ -529,6 +532,7 @@ impl World {
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
         faults.extend(self.documents.named());
+        faults.extend(self.lifetimes.named());
         faults.extend(self.consumers.named());
         faults.extend([
             ("converged", self.convergence.ended),

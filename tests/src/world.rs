@@ -41,6 +41,7 @@ use crate::{
         documents::DocumentClients,
         feeds::Consumers,
         history::{History, Seen},
+        lifetimes::LifetimeClients,
         operator::Operator,
         overlap::OverlapClient,
         queries::Queries,
@@ -185,6 +186,7 @@ pub struct World {
     /// Clients of counters and sets.
     pub(crate) counters: CounterClients,
     pub(crate) documents: DocumentClients,
+    pub(crate) lifetimes: LifetimeClients,
     /// Clients that send queries.
     pub queries: Queries,
     pub(crate) consumers: Consumers,
@@ -289,6 +291,7 @@ impl World {
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
             documents: DocumentClients::new(&options),
+            lifetimes: LifetimeClients::new(&options),
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
             convergence: ConvergenceClient::new(options.seed),
@@ -367,6 +370,7 @@ impl World {
             Event::Count => self.count_some(),
             Event::Document => self.use_some_document(),
             Event::DocumentAgain(op) => self.repeat_document_write(op),
+            Event::Lifetime(key) => self.use_timed_key(key),
             Event::Follow(consumer) => self.follow(consumer),
             Event::Converge => self.ask_whether_converged(),
             Event::Overlap => self.probe_overlap(),
@@ -448,6 +452,7 @@ impl World {
         }
         self.convergence_heard(serial, &heard);
         self.overlap_heard(serial, &heard);
+        self.lifetime_heard(serial, &heard);
         let call = self.workload.call(serial);
         if let Some(Call::Query(asked)) = &call {
             self.query_heard(asked, &heard);

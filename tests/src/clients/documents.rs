@@ -138,7 +138,7 @@ impl DocumentClients {
             rng: Rng::new(options.seed, 0xd0c1),
             callers: Callers::new(options, 0xd0c2),
             is_sorted: options.data.documents_sorted,
-            has_right_clocks: !(options.classes.clock && options.may_be_wrong(1)),
+            has_right_clocks: options.keeps_true_time(),
             operations: Vec::new(),
             named: BTreeMap::new(),
             all: Vec::new(),
@@ -349,7 +349,12 @@ impl World {
         let (mut write, request) = clients.some_write(document, request);
         write.began = self.now;
         if !self.options.sloppy {
-            write.reads_in = 1 << self.options.sites.of_client(op);
+            let sites = &self.options.sites;
+            write.reads_in = if sites.is_everywhere(op) {
+                u8::MAX
+            } else {
+                1 << sites.of_client(op)
+            };
         }
         let number = clients.all[document].writes.len();
         clients.all[document].writes.push(write);

@@ -1,13 +1,14 @@
 //! Bulk loads of one bucket, with its readers and writers. `oracle::swaps` checks the answers.
 //!
-//! Each load writes the name of its contents to all of [`KEYS`]. Loads are also resumed, replaced, cancelled
-//! and abandoned.
+//! Each load writes a mark of its contents to all of [`KEYS`]. Loads are also resumed, replaced, cancelled,
+//! abandoned and rolled back. The bucket has any mode that can be swapped.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketChange, BucketOptions, GetRequest, KeysRequest, Mode, Request, Response, WriteRequest,
+    BucketChange, BucketOptions, GetRequest, IndexInfo, KeysRequest, Mode, Request, Response,
+    TermKind, Update, WriteRequest,
     bulk_load::{BulkLoad, LoadChange},
 };
 
@@ -26,6 +27,7 @@ const SECOND: u64 = 1_000_000_000;
 const INTERVAL: u64 = 50_000_000;
 const TIMEOUT_MS: u32 = 2_000;
 const LEASE_MS: u32 = 5_000;
+const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Counter];
 
 /// The owner of the loads, and the clients of their bucket.
 #[derive(Debug)]
@@ -34,6 +36,9 @@ pub(crate) struct SwapClients {
     callers: Callers,
     is_on: bool,
     load: Option<BulkLoad>,
+    mode: Mode,
+    /// The ticket of the last swap that was requested.
+    swapped: Option<u64>,
     /// The acknowledged writes of loads, as contents and key.
     loaded: BTreeSet<(String, Bytes)>,
     /// The owner sends no change before this time.
@@ -49,6 +54,13 @@ impl SwapClients {
             rng,
             callers: Callers::new(options, 0x5a9c),
             load: None,
+            // In the other modes, a wrong cluster time can make every write look like a forgotten retry.
+            mode: if options.keeps_true_time() {
+                *Rng::new(options.seed, 0x5a9d).pick(&MODES)
+            } else {
+                Mode::Lww
+            },
+            swapped: None,
             loaded: BTreeSet::new(),
             next_change: 0,
             oracle: Swaps::default(),
@@ -76,13 +88,22 @@ impl SwapClients {
     fn change(&mut self) -> BucketChange {
         let Some(info) = self.oracle.bucket() else {
             return BucketChange::Create(BucketOptions {
-                mode: Some(Mode::Lww),
+                mode: Some(self.mode),
+                siblings_max: Some(1_000),
                 sloppy: Some(false),
                 r: Some(*self.rng.pick(&[1, 2, 2])),
                 w: Some(1),
                 ..BucketOptions::default()
             });
         };
+        if info.indexes.is_empty() && self.mode != Mode::Counter && self.rng.chance(200_000) {
+            return BucketChange::CreateIndex(IndexInfo {
+                name: "mark".to_owned(),
+                pointer: "/mark".to_owned(),
+                kind: TermKind::Number,
+                id: 0,
+            });
+        }
         let oldest = info.kept().last().map(|kept| kept.contents.clone());
         let is_complete = self.missing().is_none();
         let ticket = self.load.as_ref().map(|load| load.ticket);
@@ -92,9 +113,10 @@ impl SwapClients {
                 LoadChange::Free(oldest)
             }
             (1, Some(ticket), _) => LoadChange::Cancel(ticket),
-            (1, None, to @ Some(_)) => LoadChange::Rollback(to),
-            (2 | 3, None, Some(_)) => LoadChange::Rollback(None),
-            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(ticket),
+            (1 | 4, None, to @ Some(_)) => LoadChange::Rollback(to),
+            (2, _, Some(_)) | (3 | 5, None, Some(_)) => LoadChange::Rollback(None),
+            (6, None, Some(_)) => LoadChange::Swap(self.swapped.unwrap_or(0)),
+            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(*self.swapped.insert(ticket)),
             (4.., Some(ticket), _) => LoadChange::Renew(ticket),
             _ => LoadChange::Begin {
                 source: self.rng.index(2).to_string(),
@@ -124,8 +146,10 @@ impl World {
             .plan(self.now + 1 + swaps.rng.exponential(INTERVAL), Event::Swap);
         let request = match (swaps.rng.index(6), swaps.missing()) {
             _ if swaps.next_change <= self.now => {
-                swaps.next_change = self.now + SECOND / 4 + swaps.rng.exponential(SECOND);
-                swaps.change().of(BUCKET).within(TIMEOUT_MS)
+                swaps.next_change = self.now + SECOND / 4 + swaps.rng.exponential(SECOND / 2);
+                let change = swaps.change();
+                swaps.oracle.rollbacks.requested(&change);
+                change.of(BUCKET).within(TIMEOUT_MS)
             }
             (0..=2, Some((contents, key))) => self.put_for_swaps(contents, key),
             (3, _) => self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY),
@@ -162,7 +186,12 @@ impl World {
 
     fn put_for_swaps(&mut self, bucket: String, key: &'static str) -> Request {
         let mut write = WriteRequest {
-            value: Some(bucket.clone().into()),
+            value: Some(self.swaps.oracle.value_for(&bucket)),
+            update: if self.swaps.oracle.has_counters() {
+                Update::Increment
+            } else {
+                Update::Set
+            },
             bucket,
             key: key.into(),
             timeout_ms: TIMEOUT_MS,

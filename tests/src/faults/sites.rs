@@ -76,7 +76,7 @@ impl World {
             .filter(|node| sites.site(*node) == site)
             .collect();
         attempt.target = nodes[attempt.target % nodes.len()];
-        let is_everywhere = (number as u64 / 3).checked_rem(sites.everywhere) == Some(1);
+        let is_everywhere = sites.is_everywhere(number);
         if let Request::Get(quorate_wire::GetRequest { sites, .. })
         | Request::Put(quorate_wire::WriteRequest { sites, .. })
         | Request::Delete(quorate_wire::WriteRequest { sites, .. }) = &mut attempt.request

@@ -2,7 +2,7 @@
 
 use quorate_wire::TermKind;
 
-use super::Options;
+use super::{Extras, Options};
 use crate::world::rng::Rng;
 
 /// The ttls that counters get, in milliseconds; zero is none.
@@ -32,6 +32,10 @@ pub struct DataOptions {
     pub documents: bool,
     /// True if these documents are the items of collections.
     pub documents_sorted: bool,
+    /// True if further clients test expiry, renewals and conditions in a bucket of each mode.
+    pub lifetimes: bool,
+    /// The ttl of those buckets, in milliseconds; zero is none.
+    pub lifetimes_ttl_ms: u64,
     /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
     pub feed_ms: u64,
     /// True if an operator turns the feed off and on.
@@ -39,6 +43,22 @@ pub struct DataOptions {
 }
 
 impl Options {
+    /// True if the cluster's time is the true time, within the tolerance.
+    pub(crate) const fn keeps_true_time(&self) -> bool {
+        !(self.classes.clock && self.may_be_wrong(1))
+    }
+
+    /// Adds the clients of expiring keys. Their model is exact, so no acknowledged copy may be lost.
+    pub(super) fn with_lifetimes(mut self) -> Self {
+        if self.keeps_true_time() && self.extras == Extras::NONE && self.loss.is_none() {
+            self.data.lifetimes = true;
+            self.data.lifetimes_ttl_ms = *Rng::new(self.seed, 0x11f0).pick(&[0, 0, 0, 6_000]);
+            // They take their share of the load from the main workload.
+            self.workload.interval += self.workload.interval / 6;
+        }
+        self
+    }
+
     /// Draws the kinds of data. Pages, chunks and the lists of counters are often tiny, so that they end
     /// often.
     pub(super) fn with_data(mut self) -> Self {

@@ -72,6 +72,11 @@ impl SiteOptions {
             .map_or(0, |at| self.clients_in[at])
     }
 
+    /// True if the operation with this number asks for all sites.
+    pub(crate) fn is_everywhere(&self, number: usize) -> bool {
+        (number as u64 / 3).checked_rem(self.everywhere) == Some(1)
+    }
+
     /// Returns the index of a node's site.
     #[must_use]
     pub fn site(&self, node: usize) -> usize {

@@ -5,7 +5,8 @@
 //! has any value of the write. So the fields of one write must become visible together.
 //!
 //! - *Presence:* each value of a reflected write is shown or in the conflicts, unless a write that could
-//!   have seen it has removed it, or has replaced it by a value for which the same holds.
+//!   have seen it has removed it, or has replaced it by a value for which the same holds. Each value is owed
+//!   for the ttl of its own write, however often the document has expired before.
 //! - *Absence:* nothing is there that a reflected write must have seen, and has replaced or removed.
 //! - Of two writes that meet in several fields, the same one is shown in all.
 
@@ -21,6 +22,8 @@ use super::{Broken, excuse_if};
 pub(crate) const PROMISE: &str = "documents (P1 to P4, P6)";
 /// How far a node's idea of the time may be off, in nanoseconds.
 const CLOCK_ERROR: u64 = 2_000_000_000;
+/// How far the dates of two simultaneous writes may differ, in nanoseconds. Callers' clocks may be fast.
+const DATE_ERROR: u64 = 3_000_000_000;
 
 /// A quorum in some sites, as bits, at a time in simulated nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +47,7 @@ pub(crate) struct Write {
     /// The answer whose context it has. Without one, its coordinator reads.
     pub(crate) context: Option<Rc<View>>,
     pub(crate) began: u64,
-    /// The site in which its coordinator must read a strict quorum, as a bit; zero for none.
+    /// The sites in which its coordinator must read a strict quorum, as bits; zero for none.
     pub(crate) reads_in: u8,
     /// When nodes have applied it.
     pub(crate) applied: Vec<u64>,
@@ -112,7 +115,7 @@ impl Document {
         };
         self.is_owed(write, reader)
             && self.writes[write].change.sets(path)
-            && !self.may_be_over(reader.at)
+            && !self.may_be_shortened(write, reader.at)
             && self.writes.iter().enumerate().all(is_harmless)
     }
 
@@ -122,9 +125,17 @@ impl Document {
         Some(last + self.ttl? + CLOCK_ERROR)
     }
 
-    fn may_be_over(&self, at: u64) -> bool {
-        let first = self.writes.first().zip(self.ttl);
-        first.is_some_and(|(write, ttl)| write.began + ttl <= at + CLOCK_ERROR)
+    /// True if the expiry that a write has set may have passed.
+    fn may_be_over(&self, write: &Write, at: u64) -> bool {
+        self.ttl
+            .is_some_and(|ttl| write.began + ttl <= at + CLOCK_ERROR)
+    }
+
+    /// True if an expiry may have passed that was set with `write` or after it, as by a late retry.
+    fn may_be_shortened(&self, write: usize, at: u64) -> bool {
+        let may_win = |applied: &u64| self.writes[write].began <= applied + DATE_ERROR;
+        let mut writes = self.writes.iter();
+        writes.any(|other| self.may_be_over(other, at) && other.applied.last().is_some_and(may_win))
     }
 
     fn is_owed(&self, write: usize, reader: Reader) -> bool {
@@ -190,23 +201,20 @@ impl Document {
     }
 
     fn lost(&self, view: &View, at: u64) -> Option<String> {
-        if self.may_be_over(at) {
-            return None;
-        }
         view.reflected.iter().find_map(|write| {
             let mut paths = self.writes[*write].change.leaves.iter();
-            let path = paths.find(|path| !self.is_explained(&view.fields, *write, path))?;
+            let path = paths.find(|path| !self.is_explained(&view.fields, *write, path, at))?;
             Some(format!("{path} = {write} is lost"))
         })
     }
 
-    /// True if a chain of replacements leads from a value to one that is there, or to a removal. Two writes
-    /// that replace each other explain nothing.
-    fn is_explained(&self, fields: &Fields, write: usize, path: &str) -> bool {
+    /// True if a chain of replacements leads from a value to one that is there, to a removal or to an
+    /// expiry. Two writes that replace each other explain nothing.
+    fn is_explained(&self, fields: &Fields, write: usize, path: &str, at: u64) -> bool {
         let mut chain = vec![(write, path)];
         let mut next = 0;
         while let Some(&(write, path)) = chain.get(next) {
-            if fields.has(path, write) {
+            if fields.has(path, write) || self.may_be_over(&self.writes[write], at) {
                 return true;
             }
             for taker in (0..self.writes.len())
@@ -223,6 +231,16 @@ impl Document {
                 }
             }
             next += 1;
+        }
+        let is_shortened = chain
+            .iter()
+            .any(|(write, _)| self.may_be_shortened(*write, at));
+        if excuse_if(
+            is_shortened,
+            PROMISE,
+            "an older write may have set the expiry last",
+        ) {
+            return true;
         }
         chain.retain(|(write, _)| self.writes[*write].applied.len() > 1);
         let are_crossed = chain.iter().any(|&(one, outer)| {

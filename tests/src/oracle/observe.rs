@@ -71,6 +71,7 @@ impl World {
                 self.counters.minted(op.id, self.now);
                 self.counters.members.minted(key, op.id);
                 self.documents.minted(op.id, self.now);
+                self.lifetimes.minted(op.id);
                 false
             }
             NodeEvent::Reached(mark) => {

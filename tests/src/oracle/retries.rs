@@ -4,7 +4,7 @@
 use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{IdParts, Limit, Request, Response};
 
-use super::{Broken, CheckResult, excuse_if};
+use super::{Broken, CheckResult, excuse_if, swaps};
 use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
 
 const PROMISE: &str = "definite retry (P6)";
@@ -56,7 +56,8 @@ impl World {
         } else if error.limit == Some(Limit::RememberedOperations) {
             // A fold forgets too. Only simulated clusters fold within seconds.
             let folds_after = nanos(self.options.limits.tombstone_age);
-            let is_counter = write.bucket.starts_with(COUNTER_BUCKET);
+            let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
+                || write.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters();
             let is_folded = is_counter && folds_after < RECOGNISED;
             let kept = if is_folded { folds_after } else { RECOGNISED };
             // A node that does not know the time yet dates a write by its own clock, and an increment by

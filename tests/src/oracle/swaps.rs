@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::{Bucket, Catalogue},
     model::versions::ContextKey,
@@ -13,11 +14,12 @@ use quorate_core::{
 };
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
-    BucketInfo, ErrorCode, Limit, Request, Response,
+    BucketInfo, ErrorCode, Limit, Mode, Request, Response,
     bulk_load::{KeptContents, contents_name},
 };
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Broken, CheckResult, excuses::excuse_if};
+use super::{Broken, CheckResult, excuses::excuse_if, rollbacks::Rollbacks};
 use crate::{
     process::{CLUSTER, CONTEXT_SECRET},
     world::{World, clock::unix_ms, layout::TOKEN_SEED},
@@ -43,12 +45,25 @@ pub(crate) struct Swaps {
     pub(crate) has_lost_data: bool,
     /// The number of swaps and rollbacks.
     pub(crate) count: u64,
+    pub(crate) rollbacks: Rollbacks,
     has_read: bool,
     has_written: bool,
 }
 
-fn served(bucket: &Bucket) -> String {
+pub(super) fn served(bucket: &Bucket) -> String {
     contents_name(BUCKET, bucket.id.0)
+}
+
+/// Returns the number that a load of these contents writes to its keys.
+fn mark_of(contents: &str) -> u64 {
+    1 + (xxh3_64(contents.as_bytes()) >> 32)
+}
+
+/// True if a value was loaded into the contents that `bucket` serves. A counter adds up repeated writes.
+fn is_from(value: &[u8], bucket: &Bucket) -> bool {
+    let json: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
+    let number = json.get("mark").unwrap_or(&json).as_u64();
+    number.is_some_and(|number| number != 0 && number.is_multiple_of(mark_of(&served(bucket))))
 }
 
 /// True if a write to these contents would stay until an operator knows of it.
@@ -62,6 +77,20 @@ impl Swaps {
     /// Returns the bucket in the newest configuration.
     pub(crate) fn bucket(&self) -> Option<&BucketInfo> {
         Some(&self.by_epoch.last_key_value()?.1.info)
+    }
+
+    pub(crate) fn has_counters(&self) -> bool {
+        self.bucket().is_some_and(|info| info.mode == Mode::Counter)
+    }
+
+    /// Returns the value, or the increment, that identifies these contents.
+    pub(crate) fn value_for(&self, contents: &str) -> Bytes {
+        let mark = mark_of(contents);
+        if self.has_counters() {
+            mark.to_string().into()
+        } else {
+            format!(r#"{{"mark":{mark}}}"#).into()
+        }
     }
 
     /// Checks the newest configuration.
@@ -92,6 +121,8 @@ impl Swaps {
                 }
             }
         }
+        self.rollbacks
+            .adopted(config.epoch.get(), &bucket, &self.freed, at)?;
         self.by_epoch.insert(config.epoch.get(), bucket);
         Ok(())
     }
@@ -168,6 +199,8 @@ impl World {
         response: &Response,
     ) -> CheckResult {
         self.swaps.heard(request, response);
+        let rollbacks = &self.swaps.oracle.rollbacks;
+        rollbacks.check_response(known, request, response, self.now)?;
         let are_wrong = !self.faulty && self.lacks_right_clocks();
         let oracle = &mut self.swaps.oracle;
         let is_right = match (request, response) {
@@ -178,7 +211,7 @@ impl World {
                     .first()
                     .and_then(|sibling| sibling.value.as_ref())
                 {
-                    Some(value) => oracle.since(known).any(|bucket| *value == served(bucket)),
+                    Some(value) => oracle.since(known).any(|bucket| is_from(value, bucket)),
                     None => oracle.may_be_empty(known),
                 }
             }

@@ -12,9 +12,9 @@ use quorate_core::storage::trie::Depth;
 use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
-    clients::history::index_of,
+    clients::{history::index_of, lifetimes},
     options::{Extras, Options, STRONG_BUCKET},
-    oracle::{CheckResult, maintenance, tokens},
+    oracle::{CheckResult, maintenance, swaps, tokens},
     world::{
         Event, World,
         layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
@@ -226,6 +226,8 @@ impl World {
             let mut found = page.differences.iter();
             let waits = found.any(|found| {
                 found.what == Defect::Suspect
+                    || found.bucket.starts_with(lifetimes::PREFIX)
+                    || found.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters()
                     || tokens::BUCKETS.contains(&&found.bucket[..])
                     || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET, DOCUMENT_BUCKET]
                         .contains(&&found.bucket[..])

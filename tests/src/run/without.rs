@@ -11,7 +11,7 @@ use crate::options::Options;
 type Knob = (&'static str, fn(&mut Options));
 
 /// All removable faults, in the order in which shrinking tries to remove them.
-const KNOBS: [Knob; 57] = [
+const KNOBS: &[Knob] = &[
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
@@ -73,6 +73,7 @@ const KNOBS: [Knob; 57] = [
     ("indexes", |o| o.data.indexed = false),
     ("counters", |o| o.data.counters = false),
     ("documents", |o| o.data.documents = false),
+    ("lifetimes", |o| o.data.lifetimes = false),
     ("feeds", |o| o.data.feed_ms = 0),
     ("lost_node", |o| o.loss = None),
 ];

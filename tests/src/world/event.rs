@@ -63,6 +63,8 @@ pub enum Event {
     Document,
     /// A client repeats the write of a document that has this number.
     DocumentAgain(usize),
+    /// The client of the expiring key with this number takes its next step.
+    Lifetime(usize),
     /// The consumer with this number asks for a page of its feed.
     Follow(usize),
     /// The operator asks whether the replicas have converged.

@@ -18,6 +18,7 @@ use quorate_ring::{
 };
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, name};
 
+use crate::clients::lifetimes;
 use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
 use crate::oracle::tokens;
 
@@ -275,6 +276,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     if run.data.documents {
         index_documents(&mut catalogue, author);
     }
+    lifetimes::create_buckets(&mut catalogue, author, ring, run);
     if let Some((r, w)) = run.sites.overlap {
         let options = BucketOptions {
             placement: Some(OVERLAP.to_owned()),

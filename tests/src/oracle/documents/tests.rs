@@ -147,3 +147,16 @@ fn a_document_lives_until_its_ttl_ends_and_no_longer() {
         .check(fields(json!({"a": 0}), &[]), late)
         .unwrap_err();
 }
+
+#[test]
+fn a_write_after_an_expiry_is_owed_again() {
+    let mut document = in_turn(&[json!({"a": 0}), json!({"b": 1})]);
+    let at = 4 * CLOCK_ERROR;
+    document.ttl = Some(2 * CLOCK_ERROR);
+    document.writes[1].reads_in = 0;
+    document.writes[1].began = at;
+    document.writes[1].applied = vec![at];
+    let late = Reader { at, ..READER };
+    document.check(fields(json!({"b": 1}), &[]), late).unwrap();
+    document.check(Fields::default(), late).unwrap_err();
+}

@@ -30,6 +30,7 @@ impl World {
         if *gone {
             self.counters.members.collected(key, self.now);
             self.document_collected(key);
+            self.lifetimes.collected(key);
         }
         if key.bucket != self.layout.bucket {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.

@@ -1,0 +1,475 @@
+//! Clients of expiring keys in a bucket of each mode. `oracle::lifetimes` checks their responses.
+//!
+//! Each client alternates between reading and writing its own key, through any node of one site. It often
+//! waits until just before or after an expiry. It moves on to a new key when the state of the old one can no
+//! longer be known, as after an unknown outcome. Other workloads cover retries and garbage collection.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{cluster::buckets::Catalogue, storage::RecordKey};
+use quorate_ring::{NodeId, Ring};
+use quorate_wire::{
+    BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Mode, Request, Response, Update,
+    WriteRequest,
+};
+use serde_json::json;
+
+use crate::{
+    clients::{callers::Callers, workload::Heard},
+    options::{Options, sites::STRONG_PLACEMENT},
+    oracle::{
+        Broken,
+        lifetimes::{Action, Model, PROMISE, Period, Read, TOLERANCE_MS, Write},
+    },
+    world::{Event, World, rng::Rng},
+};
+
+/// The names of the buckets and of the keys begin with this.
+pub(crate) const PREFIX: &str = "timed-";
+/// The mode of each client.
+const MODES: [Mode; 8] = [
+    Mode::Document,
+    Mode::Document,
+    Mode::Document,
+    Mode::Siblings,
+    Mode::Siblings,
+    Mode::Lww,
+    Mode::Counter,
+    Mode::Strong,
+];
+/// The ttls of writes. All but the first outlast a race, and the last outlasts a run.
+const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
+const MS: u64 = 1_000_000;
+/// A client moves on after this many reads of a key, so that the key rests until the end of the run.
+const READS_MAX: usize = 10;
+/// A client sends no request this shortly before an expiry is in doubt.
+const MARGIN_MS: u64 = 300;
+const WAIT_MAX_MS: u64 = 7_000;
+const TIMEOUT_MAX_MS: u32 = 2_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Applied,
+    /// The key's state did not admit the write.
+    Rejected,
+    /// The write was not applied for another reason.
+    Failed,
+}
+
+#[derive(Debug)]
+struct Sent {
+    write: Write,
+    id: u128,
+    outcome: Option<Outcome>,
+}
+
+#[derive(Debug)]
+struct Key {
+    model: Model,
+    reads: Vec<Option<Read>>,
+    /// True if the latest read has followed all writes.
+    is_read: bool,
+    /// False once the model may differ from the key.
+    is_known: bool,
+    /// When the open requests were sent, in unix milliseconds.
+    began_ms: u64,
+    /// The open write, after the renewal that races with it if there is one.
+    sent: Vec<Sent>,
+    /// The ids of the open writes, in the order in which nodes have applied them.
+    minted: Vec<u128>,
+}
+
+#[derive(Debug)]
+pub(crate) struct LifetimeClients {
+    rng: Rng,
+    callers: Callers,
+    keys: Vec<Key>,
+    /// For the serial number of each open request: its key, and for a write its index in `sent`.
+    open: BTreeMap<u64, (usize, Option<usize>)>,
+    /// The key of each write that is not strong, by operation id.
+    written: BTreeMap<u128, usize>,
+    reads: u64,
+    writes: u64,
+}
+
+fn bucket_name(mode: Mode) -> String {
+    format!("{PREFIX}{mode:?}").to_lowercase()
+}
+
+/// Adds the buckets of these clients, if the run has them.
+pub(crate) fn create_buckets(
+    catalogue: &mut Catalogue,
+    author: NodeId,
+    ring: &Ring,
+    run: &Options,
+) {
+    let mut modes = MODES.to_vec();
+    modes.dedup();
+    for mode in modes.into_iter().filter(|_| run.data.lifetimes) {
+        let is_strong = mode == Mode::Strong;
+        let options = BucketOptions {
+            mode: Some(mode),
+            ttl_ms: Some(run.data.lifetimes_ttl_ms),
+            placement: (is_strong && run.sites.is_on()).then(|| STRONG_PLACEMENT.to_owned()),
+            sloppy: (!is_strong).then_some(false),
+            ..BucketOptions::default()
+        };
+        catalogue
+            .create(author, &bucket_name(mode), &options, ring)
+            .expect("every mode takes a ttl");
+    }
+}
+
+fn renewal(ttl_ms: u64) -> Write {
+    Write {
+        action: Action::Renew,
+        ttl_ms: Some(ttl_ms),
+        condition: Condition::None,
+        read: None,
+    }
+}
+
+impl Outcome {
+    /// Returns `None` if the outcome is unknown.
+    fn of(heard: &Heard) -> Option<Self> {
+        match heard.response() {
+            None => matches!(heard, Heard::Refused).then_some(Self::Failed),
+            Some(Response::Error(error))
+                if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) =>
+            {
+                Some(Self::Rejected)
+            }
+            Some(Response::Error(error)) => {
+                (error.code != ErrorCode::UnknownOutcome).then_some(Self::Failed)
+            }
+            Some(_) => Some(Self::Applied),
+        }
+    }
+}
+
+impl Key {
+    /// Draws a write that the key's mode supports. Its value differs from all earlier ones.
+    fn some_write(&self, rng: &mut Rng, is_race: bool) -> Write {
+        let mode = self.model.mode;
+        let number = self.reads.len();
+        let latest = self.reads.last().cloned().flatten();
+        let field = *rng.pick(&["a", "a", "a", "b"]);
+        let action = match (mode, rng.below(10)) {
+            (_, 0) if latest.is_some() => Action::Delete,
+            (Mode::Counter, _) => Action::Put(json!(number)),
+            (Mode::Siblings | Mode::Document | Mode::Strong, 1..3) => Action::Renew,
+            (Mode::Document | Mode::Strong, 3..7) => Action::Patch(json!({field: number})),
+            _ => Action::Put(json!({field: number})),
+        };
+        let (has_ttl, needs_context) = match action {
+            Action::Renew => (true, false),
+            Action::Delete => (false, true),
+            Action::Patch(_) => (rng.chance(300_000), false),
+            // A blind put may lose to an earlier timestamp, or discard a value whose renewal it has missed.
+            Action::Put(_) => (
+                rng.chance(700_000),
+                mode == Mode::Lww
+                    || mode == Mode::Siblings && (is_race || self.model.has_renewed_value)
+                    || rng.chance(400_000),
+            ),
+        };
+        let earlier = self
+            .reads
+            .iter()
+            .nth_back(*rng.pick(&[0, 0, 1, 2]))
+            .cloned()
+            .flatten();
+        let creates = matches!(action, Action::Put(_) | Action::Patch(_));
+        let (condition, read) = match (mode, rng.below(10)) {
+            (Mode::Counter, _) if creates => (Condition::IfAbsent, None),
+            (Mode::Counter, _) => (Condition::None, latest),
+            (_, 0..4) if !is_race && earlier.is_some() => (Condition::IfMatch, earlier),
+            (_, 4..6) if !is_race && creates => {
+                (Condition::IfAbsent, latest.filter(|_| mode == Mode::Lww))
+            }
+            _ => (
+                Condition::None,
+                latest.filter(|_| needs_context && mode != Mode::Strong),
+            ),
+        };
+        let ttl_ms = has_ttl.then(|| *rng.pick(&TTLS_MS[usize::from(is_race)..]));
+        Write {
+            action,
+            ttl_ms,
+            condition,
+            read,
+        }
+    }
+
+    fn check_read(&mut self, got: &GetReply) -> Result<(), String> {
+        let read = self.model.check_read(got);
+        self.reads
+            .push(read.map_err(|what| format!("{what} in {:?}", got.siblings))?);
+        self.is_read = true;
+        Ok(())
+    }
+
+    /// Checks the outcomes of the writes that were sent, and applies them to the model.
+    fn check_writes(&mut self, during: &Period, has_exact_dates: bool) -> Result<(), String> {
+        let races_with_delete =
+            matches!(&self.sent[..], [_, last] if last.write.action == Action::Delete);
+        let mut applied = Vec::new();
+        for Sent { write, outcome, .. } in &self.sent {
+            match (outcome, self.model.admits(write)) {
+                (Some(Outcome::Applied), Some(false)) => {
+                    return Err("a write had to be rejected".into());
+                }
+                (Some(Outcome::Applied), _) => applied.push(write),
+                (Some(Outcome::Rejected), Some(true)) if !races_with_delete => {
+                    return Err("a write was rejected without a reason".into());
+                }
+                _ => {}
+            }
+        }
+        match applied[..] {
+            [write] => self.model.apply(write, during),
+            [renewal, write] => {
+                let may_be_last = !has_exact_dates || self.minted.last() != Some(&self.sent[1].id);
+                self.model.apply_race([renewal, write], may_be_last, during);
+            }
+            _ => {}
+        }
+        self.sent.clear();
+        self.minted.clear();
+        Ok(())
+    }
+}
+
+impl LifetimeClients {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            rng: Rng::new(options.seed, 0x11f1),
+            callers: Callers::new(options, 0x11f2),
+            keys: Vec::new(),
+            open: BTreeMap::new(),
+            written: BTreeMap::new(),
+            reads: 0,
+            writes: 0,
+        }
+    }
+
+    /// Returns the counts by name, for the summary.
+    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+        let abandoned = self.keys.iter().filter(|key| !key.is_known).count();
+        [
+            ("timed_reads", self.reads),
+            ("timed_writes", self.writes),
+            ("timed_keys_abandoned", abandoned as u64),
+        ]
+    }
+
+    /// Records that a node has applied an operation. A forwarding node may have sent it to several.
+    pub(crate) fn minted(&mut self, id: u128) {
+        if let Some(number) = self.written.get(&id) {
+            let key = &mut self.keys[*number];
+            key.is_known &= key.sent.iter().any(|sent| sent.id == id) && !key.minted.contains(&id);
+            key.minted.push(id);
+        }
+    }
+
+    /// Records that a node has collected a tombstone, which ends the history of its key.
+    pub(crate) fn collected(&mut self, record: &RecordKey) {
+        let name = str::from_utf8(&record.key).unwrap_or_default();
+        if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<usize>) {
+            self.keys[number].is_known = false;
+        }
+    }
+}
+
+impl World {
+    /// Starts the clients, if the run has them.
+    pub(crate) fn plan_lifetimes(&mut self) {
+        if self.options.data.lifetimes {
+            for mode in MODES {
+                self.begin_timed_key(mode);
+            }
+        }
+    }
+
+    fn begin_timed_key(&mut self, mode: Mode) {
+        let keys = &mut self.lifetimes.keys;
+        self.queue
+            .plan(self.now + 200 * MS, Event::Lifetime(keys.len()));
+        keys.push(Key {
+            model: Model::new(mode, self.options.data.lifetimes_ttl_ms),
+            reads: vec![None],
+            is_read: true,
+            is_known: true,
+            began_ms: 0,
+            sent: Vec::new(),
+            minted: Vec::new(),
+        });
+    }
+
+    /// Lets the client of a key take its next step.
+    pub(crate) fn use_timed_key(&mut self, number: usize) {
+        if !self.faulty {
+            return;
+        }
+        let now_ms = self.true_ms(self.now);
+        let LifetimeClients { rng, keys, .. } = &mut self.lifetimes;
+        let key = &mut keys[number];
+        let mode = key.model.mode;
+        let is_certain = key.model.advance(&(now_ms..=now_ms + MARGIN_MS));
+        let doubt = key.model.next_doubt();
+        let can_wait = (now_ms..now_ms + WAIT_MAX_MS).contains(doubt.end());
+        if !key.is_known || READS_MAX < key.reads.len() || !is_certain && !can_wait {
+            return self.begin_timed_key(mode);
+        }
+        let wants_expiry = key.model.value_count() > 1 || rng.chance(300_000);
+        if !is_certain || can_wait && key.is_read && wants_expiry {
+            let until_ms = if is_certain && rng.chance(300_000) {
+                doubt.start() - MARGIN_MS - 1
+            } else {
+                doubt.end() + 1
+            };
+            key.is_read &= rng.chance(700_000);
+            return self.queue.plan(
+                self.now + 1 + (until_ms - now_ms) * MS,
+                Event::Lifetime(number),
+            );
+        }
+        if !key.is_read {
+            return self.read_timed_key(number);
+        }
+        key.is_read = false;
+        key.began_ms = now_ms;
+        let is_race = !matches!(mode, Mode::Lww | Mode::Counter)
+            && key.model.value_count() == 1
+            && rng.chance(300_000);
+        let write = key.some_write(rng, is_race);
+        if is_race {
+            let rival = renewal(*rng.pick(&TTLS_MS[1..]));
+            self.write_timed_key(number, rival, self.now - 5 * MS);
+        }
+        self.write_timed_key(number, write, self.now);
+    }
+
+    fn read_timed_key(&mut self, number: usize) {
+        self.lifetimes.keys[number].began_ms = self.true_ms(self.now);
+        let get = GetRequest {
+            bucket: bucket_name(self.lifetimes.keys[number].model.mode),
+            key: format!("{PREFIX}{number}").into(),
+            timeout_ms: self.client_timeout_ms().min(TIMEOUT_MAX_MS),
+            ..GetRequest::default()
+        };
+        self.ask_about_timed_key(number, None, Request::Get(get));
+    }
+
+    /// Sends a write whose operation id has the date `dated`, in simulated nanoseconds.
+    fn write_timed_key(&mut self, number: usize, write: Write, dated: u64) {
+        let timeout_ms = self.client_timeout_ms().min(TIMEOUT_MAX_MS);
+        let clients = &mut self.lifetimes;
+        let key = &mut clients.keys[number];
+        let mode = key.model.mode;
+        let (update, value) = match &write.action {
+            Action::Put(json) if mode == Mode::Counter => {
+                (Update::Increment, Some(json.to_string()))
+            }
+            Action::Put(json) => (Update::Set, Some(json.to_string())),
+            Action::Patch(json) => (Update::Patch, Some(json.to_string())),
+            Action::Renew => (Update::Renew, Some(String::new())),
+            Action::Delete => (Update::Set, None),
+        };
+        let read = write.read.as_ref();
+        let mut request = WriteRequest {
+            bucket: bucket_name(mode),
+            key: format!("{PREFIX}{number}").into(),
+            value: value.map(Into::into),
+            update,
+            ttl_ms: write.ttl_ms,
+            if_version: read
+                .and_then(|read| read.version)
+                .filter(|_| clients.rng.chance(500_000)),
+            timeout_ms,
+            ..WriteRequest::default()
+        };
+        if request.if_version.is_none() {
+            request.condition = write.condition;
+            request.context = read.map(|read| read.context.clone());
+        }
+        let id = clients.callers.begin(0, dated, self.options.wall_shift_ms);
+        id.mark(&mut request, false);
+        if mode != Mode::Strong {
+            clients.written.insert(id.id, number);
+        }
+        let index = key.sent.len();
+        key.sent.push(Sent {
+            write,
+            id: id.id,
+            outcome: None,
+        });
+        let request = if request.value.is_some() {
+            Request::Put(request)
+        } else {
+            Request::Delete(request)
+        };
+        self.ask_about_timed_key(number, Some(index), request);
+    }
+
+    fn ask_about_timed_key(&mut self, number: usize, index: Option<usize>, request: Request) {
+        let sites = &self.options.sites;
+        let is_near = |node: &usize| sites.site(*node) == sites.of_client(number);
+        let nodes: Vec<_> = (0..self.processes.len()).filter(is_near).collect();
+        let node = *self.lifetimes.rng.pick(&nodes);
+        let serial = self.ask_node(node, request);
+        self.lifetimes.open.insert(serial, (number, index));
+    }
+
+    /// Checks the result of a request, if one of these clients has sent it, and plans the next step.
+    pub(crate) fn lifetime_heard(&mut self, serial: u64, heard: &Heard) {
+        let now_ms = self.true_ms(self.now);
+        let clients = &mut self.lifetimes;
+        let Some((number, index)) = clients.open.remove(&serial) else {
+            return;
+        };
+        let key = &mut clients.keys[number];
+        let during = key.began_ms..=now_ms;
+        let is_certain = key.model.advance(&during);
+        let mut checked = Ok(());
+        if let Some(index) = index {
+            let outcome = Outcome::of(heard);
+            key.sent[index].outcome = outcome;
+            // In a slow race, the expiry that one write has set may pass before the other is applied.
+            let is_slow_race = key.sent.len() > 1 && key.began_ms + TOLERANCE_MS < now_ms;
+            key.is_known &= outcome.is_some() && is_certain && !is_slow_race;
+            if clients.open.values().any(|(other, _)| *other == number) {
+                return;
+            }
+            if key.is_known {
+                clients.writes += key.sent.len() as u64;
+                let has_exact_dates = self.options.dated_ids && !self.options.classes.clock;
+                checked = key.check_writes(&during, has_exact_dates);
+            }
+        } else if let Some(Response::Got(got)) = heard.response()
+            && key.is_known
+            && is_certain
+        {
+            clients.reads += 1;
+            checked = key.check_read(got);
+        }
+        let checked = checked.map_err(|what| {
+            let Key { model, sent, .. } = key;
+            let detail = format!("{PREFIX}{number} during {during:?}: {what}; {model:?}, {sent:?}");
+            Broken::new(PROMISE, self.now, detail)
+        });
+        let pause = 50 * MS + clients.rng.exponential(100 * MS);
+        self.queue.plan(self.now + pause, Event::Lifetime(number));
+        self.rule(checked);
+    }
+
+    /// Reads each key once more, after the replicas have removed the expired values from their disks.
+    pub(crate) fn read_timed_keys(&mut self) {
+        for number in 0..self.lifetimes.keys.len() {
+            if self.lifetimes.keys[number].is_known {
+                self.read_timed_key(number);
+                self.run_until(self.now + MS);
+            }
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Rollbacks: a bucket returns to exactly the contents that were requested, and retains those that it leaves.
+//!
+//! The oracle works out for itself which contents preceded the last swap. It checks each configuration and
+//! each response against that. `swaps` checks that reads then find the keys of those contents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::cluster::buckets::Bucket;
+use quorate_wire::{
+    BucketChange, BucketRequest, ErrorCode, Request, Response,
+    bulk_load::{KeptContents, LoadChange},
+};
+
+use super::{Broken, CheckResult, swaps::served};
+
+const PROMISE: &str = "rollback";
+
+/// The bucket in one configuration.
+#[derive(Debug)]
+struct State {
+    bucket: Bucket,
+    /// The contents to which a rollback without a name must return.
+    previous: Option<String>,
+    /// The arguments of the rollbacks that lead to this configuration from the one before.
+    reached_by: Vec<Option<String>>,
+}
+
+/// The history of the bucket's contents.
+#[derive(Debug, Default)]
+pub(crate) struct Rollbacks {
+    by_epoch: BTreeMap<u64, State>,
+    /// The arguments of the rollbacks that were requested.
+    requested: BTreeSet<Option<String>>,
+    /// The contents of each load, by its ticket.
+    loads: BTreeMap<u64, String>,
+    /// The contents that each index id belongs to.
+    indexes: BTreeMap<u64, String>,
+}
+
+impl State {
+    fn kept(&self, contents: &str) -> Option<&KeptContents> {
+        self.bucket
+            .info
+            .kept()
+            .iter()
+            .find(|kept| kept.contents == contents)
+    }
+
+    /// Returns the contents to which a rollback with this argument leads. `None` if it must be rejected.
+    fn target(&self, to: Option<&String>) -> Option<&String> {
+        let kept = self.kept(to.or(self.previous.as_ref())?)?;
+        self.bucket
+            .info
+            .open_load()
+            .is_none()
+            .then_some(&kept.contents)
+    }
+
+    /// Completes this state from the one `before` it, or says why it cannot follow that one.
+    fn follow(&mut self, before: &Self, freed: &BTreeSet<String>) -> Result<(), &'static str> {
+        let (old, new) = (served(&before.bucket), served(&self.bucket));
+        let swapped = before
+            .bucket
+            .info
+            .open_load()
+            .filter(|load| load.contents == new);
+        let is_gone = |kept: &KeptContents| {
+            kept.contents != new
+                && self.kept(&kept.contents).is_none()
+                && !freed.contains(&kept.contents)
+        };
+        if swapped.is_none() && before.bucket.info.kept().iter().any(is_gone) {
+            return Err("retained contents are gone");
+        }
+        if old == new {
+            self.previous = before
+                .previous
+                .clone()
+                .filter(|previous| self.kept(previous).is_some());
+            return Ok(());
+        }
+        let left = self
+            .kept(&old)
+            .ok_or("the contents that were served are not retained")?;
+        if !left.may_have_late_writes && swapped.is_none_or(|load| !load.confirmed) {
+            return Err("contents that nodes may still write are not marked");
+        }
+        if self.bucket.info.feed_starts == before.bucket.info.feed_starts {
+            return Err("consumers of the feed are not told to resynchronize");
+        }
+        if swapped.is_some() {
+            self.previous = Some(old);
+            return Ok(());
+        }
+        self.reached_by = vec![None, Some(new.clone())];
+        self.reached_by
+            .retain(|to| before.target(to.as_ref()) == Some(&new));
+        if self.reached_by.is_empty() {
+            return Err("no rollback may lead to these contents");
+        }
+        Ok(())
+    }
+}
+
+impl Rollbacks {
+    /// Returns the number of rollbacks.
+    pub(crate) fn count(&self) -> u64 {
+        self.by_epoch
+            .values()
+            .filter(|state| !state.reached_by.is_empty())
+            .count() as u64
+    }
+
+    /// Records that the operator has requested a change.
+    pub(crate) fn requested(&mut self, change: &BucketChange) {
+        if let BucketChange::Load(LoadChange::Rollback(to)) = change {
+            self.requested.insert(to.clone());
+        }
+    }
+
+    /// Checks the bucket in the newest configuration. The operator has asked to delete the `freed` contents.
+    pub(super) fn adopted(
+        &mut self,
+        epoch: u64,
+        bucket: &Bucket,
+        freed: &BTreeSet<String>,
+        at: u64,
+    ) -> CheckResult {
+        let before = self.by_epoch.values().next_back();
+        let broken = |what: &str| {
+            Broken::new(
+                PROMISE,
+                at,
+                format!("{what}: {bucket:?} follows {before:?}"),
+            )
+        };
+        let mut state = State {
+            bucket: bucket.clone(),
+            previous: None,
+            reached_by: Vec::new(),
+        };
+        if let Some(before) = before {
+            state.follow(before, freed).map_err(broken)?;
+        }
+        if !state.reached_by.is_empty()
+            && !state
+                .reached_by
+                .iter()
+                .any(|to| self.requested.contains(to))
+        {
+            return Err(broken("nobody has requested this rollback"));
+        }
+        let contents = served(bucket);
+        let is_wrong = |kept: &KeptContents| {
+            kept.contents == contents
+                || kept.previous != (state.previous.as_ref() == Some(&kept.contents))
+        };
+        if bucket.info.kept().iter().any(is_wrong) {
+            return Err(broken("the wrong contents are offered for a rollback"));
+        }
+        for index in &bucket.info.indexes {
+            if *self
+                .indexes
+                .entry(index.id)
+                .or_insert_with(|| contents.clone())
+                != contents
+            {
+                return Err(broken("the index belongs to other contents"));
+            }
+        }
+        let load = bucket.info.open_load();
+        self.loads
+            .extend(load.map(|load| (load.ticket, load.contents.clone())));
+        self.by_epoch.insert(epoch, state);
+        Ok(())
+    }
+
+    /// Checks that a node that was in the epoch `known` reports the true outcome of a swap or a rollback.
+    pub(super) fn check_response(
+        &self,
+        known: u64,
+        request: &Request,
+        response: &Response,
+        at: u64,
+    ) -> CheckResult {
+        let Request::Bucket(timed) = request else {
+            return Ok(());
+        };
+        let BucketRequest::Change {
+            change: BucketChange::Load(change),
+            ..
+        } = &timed.action
+        else {
+            return Ok(());
+        };
+        let since = |epoch: u64| self.by_epoch.range(epoch..).map(|(_, state)| state);
+        let is_right = match (change, response) {
+            (LoadChange::Rollback(to), Response::Bucket(_)) => {
+                since(known + 1).any(|state| state.reached_by.contains(to))
+            }
+            (LoadChange::Rollback(to), Response::Error(error))
+                if error.code == ErrorCode::Conflict =>
+            {
+                since(known).any(|state| state.target(to.as_ref()).is_none())
+            }
+            (LoadChange::Swap(ticket), Response::Bucket(_)) => {
+                since(known).any(|state| self.loads.get(ticket) == Some(&served(&state.bucket)))
+            }
+            _ => true,
+        };
+        let detail = || format!("{change:?}, sent to a node in epoch {known}, got {response:?}");
+        is_right
+            .then_some(())
+            .ok_or_else(|| Broken::new(PROMISE, at, detail()))
+    }
+}
