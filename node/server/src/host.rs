@@ -12,6 +12,7 @@ mod batch;
 pub(crate) mod batcher;
 mod gauges;
 mod grants;
+pub(crate) mod health;
 mod load;
 mod membership;
 mod op_ids;
@@ -30,7 +31,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -61,6 +62,7 @@ use tokio_util::sync::CancellationToken;
 use self::requests::{OpenRequest, OpenRequests, Recipient};
 use crate::{
     access::{Connections, token::TokenVerifier},
+    config::error::ServeError,
     disk::{
         readers::{ReadResult, Readers},
         store_thread::Store,
@@ -87,6 +89,8 @@ pub(super) struct Host {
     inner: Mutex<HostState>,
     /// The node's access table, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
+    /// The epoch of the node's configuration, likewise.
+    epoch: AtomicU64,
     /// Tells those who wait outside the node that `access` has changed.
     pub(super) access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
@@ -112,7 +116,7 @@ pub(super) struct Host {
     dialler: Dialler,
     relayed: relay::Receiver,
     op_ids: op_ids::OpIds,
-    /// Cancelled when the node has to stop because its store failed.
+    /// Cancelled when the node has to stop, for example because its store failed.
     pub(super) failed: CancellationToken,
 }
 
@@ -138,7 +142,7 @@ struct HostState {
     bucket_labels: BucketLabels,
     /// The instant at which the timer task will next wake up.
     armed: Option<Instant>,
-    failure: Option<String>,
+    failure: Option<ServeError>,
 }
 
 /// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
@@ -238,8 +242,8 @@ impl Dialler {
 pub(super) struct DiskSpace {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
-    /// True if the disk had fewer than `free_min` free bytes at the last check.
-    pub(super) is_low: AtomicBool,
+    /// Wakes the health monitor after each check of the disk.
+    pub(super) checked: Notify,
     pub(super) watchdog: Arc<Watchdog>,
 }
 
@@ -256,6 +260,7 @@ impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
             access: ArcSwap::new(parts.node.view().access().clone()),
+            epoch: AtomicU64::default(),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
@@ -310,6 +315,8 @@ impl Host {
         let now = self.clock.now();
         let result = feed(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
+        let epoch = inner.node.view().config().epoch.get();
+        self.epoch.store(epoch, Ordering::Release);
         self.process_outputs(&mut inner);
         let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
         let next = inner.node.poll_timeout();
@@ -319,6 +326,13 @@ impl Host {
         }
         let outgoing = mem::take(&mut inner.outgoing);
         let ring_changed = mem::take(&mut inner.ring_changed);
+        if ring_changed {
+            let version = inner.node.view().config().version;
+            inner
+                .links
+                .values()
+                .for_each(|link| link.require_version(version));
+        }
         let end = self.clock.mono();
         inner.busy += end.since(now.mono);
         drop(inner);
@@ -360,7 +374,7 @@ impl Host {
         match request.recipient {
             Recipient::Nobody => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
-                Buffers::refuse_if_no_room(
+                Buffers::fit_response(
                     &batch.send_queue.pool,
                     &mut response,
                     batch.answer_bytes_max(),
@@ -499,7 +513,10 @@ impl Host {
                     self.recent_events
                         .record(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
-                        inner.failure = Some(reason);
+                        inner.failure = Some(ServeError::store(&self.disk.dir, &reason));
+                        self.failed.cancel();
+                    } else if let Event::UnreadableConfig { reason } = event {
+                        inner.failure = Some(ServeError::UnreadableConfig(reason));
                         self.failed.cancel();
                     }
                 }
@@ -515,6 +532,7 @@ impl Host {
         }
         match self.dialler.create_link(member, &self.buffers) {
             Ok(link) => {
+                link.require_version(inner.node.view().config().version);
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
                     old.mark_replaced();
@@ -649,7 +667,10 @@ impl Host {
         }
         DiskState {
             used: store.disk_bytes(),
-            free: fs4::available_space(&self.disk.dir).ok(),
+            free: self
+                .disk
+                .watchdog
+                .watch(|| fs4::available_space(&self.disk.dir).ok()),
             compaction: store.compaction(),
         }
     }
@@ -660,20 +681,6 @@ impl Host {
         let in_use = self.credentials_in_use();
         let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
-        if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
-            let free_mib = free.unwrap_or(0) >> 20;
-            let min_mib = self.disk.free_min >> 20;
-            if low {
-                tracing::warn!(
-                    free_mib,
-                    min_mib,
-                    "the disk is nearly full: this node rejects new values; delete data, free \
-                     space, or add nodes"
-                );
-            } else {
-                tracing::info!(free_mib, "the disk has space again");
-            }
-        }
         let credentials = self.credentials();
         let expiry = credentials.expiry();
         self.drive_node(|inner, _| {
@@ -696,6 +703,7 @@ impl Host {
             });
             inner.disk = disk;
         });
+        self.disk.checked.notify_one();
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
@@ -706,11 +714,6 @@ impl Host {
 
     pub(super) fn is_ready(&self) -> bool {
         self.inner().node.view().is_ready()
-    }
-
-    /// True while a read or a commit of the store hangs.
-    pub(super) fn is_disk_hanging(&self) -> bool {
-        self.disk.watchdog.has_hanging_call()
     }
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
@@ -729,7 +732,7 @@ impl Host {
 
     /// The epoch of the ring that this node has adopted.
     pub(super) fn ring_epoch(&self) -> u64 {
-        self.inner().node.view().config().epoch.get()
+        self.epoch.load(Ordering::Acquire)
     }
 
     pub(super) fn is_draining(&self) -> bool {
@@ -748,9 +751,9 @@ impl Host {
         self.inner().node.view().in_flight()
     }
 
-    /// Why the store failed, if it did.
-    pub(super) fn store_failure(&self) -> Option<String> {
-        self.inner().failure.clone()
+    /// Takes the reason why the node has stopped itself, if it did.
+    pub(super) fn take_failure(&self) -> Option<ServeError> {
+        self.inner().failure.take()
     }
 
     /// Lets the store's thread flush and end.

@@ -199,6 +199,7 @@ fn administration() -> Vec<Request> {
             node: node(),
             on: true,
         },
+        MaintenanceRequest::Finalize,
         MaintenanceRequest::Top,
         MaintenanceRequest::Slow { limit: 1 },
     ];
@@ -289,7 +290,7 @@ fn wait(watched: Watched) -> Request {
     }))
 }
 
-fn write(bucket: &str, update: Update) -> WriteRequest {
+pub(crate) fn write(bucket: &str, update: Update) -> WriteRequest {
     WriteRequest {
         bucket: bucket.to_owned(),
         key: KEY,

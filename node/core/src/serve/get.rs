@@ -49,6 +49,7 @@ pub(crate) fn read_rules(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
         trusts_absence: true,
+        all_conflicts: false,
     })
 }
 
@@ -60,10 +61,12 @@ pub(crate) fn validate_and_start(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     let (bucket, record_key) = resolve_key(cx, &get.bucket, &get.key, &get.sort)?;
-    let rules = read_rules(cx, &bucket, get.r, get.pr)?;
+    let mut rules = read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(quorum_options_error(&bucket));
     }
+    // The server paces such gets, but not the reads of a waiting request.
+    rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
     let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
     let seen = if bucket.rules().uses_consensus() {
         VersionVector::new()
@@ -86,6 +89,7 @@ pub(crate) fn start_for_feed(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: false,
         trusts_absence: true,
+        all_conflicts: false,
     };
     start_with_notifiers(
         cx,

@@ -11,7 +11,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,13 +22,14 @@ use quorate_wire::Hello;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
-    sync::{Semaphore, mpsc, watch},
+    sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    addresses,
     open::{self, Booted},
     record::MembershipFile,
     reload::{self, Reload},
@@ -42,14 +43,14 @@ use crate::{
         store_thread::{self, StoreJoin, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskSpace, Host, HostParts, resident},
+    host::{Dialler, DiskSpace, Host, HostParts, health::HealthMonitor, resident},
     http::{self, HttpFrontend},
     net::{
         address,
         buffers::Buffers,
         frames::quic_close_code,
         link::{Link, REDIALS_MAX},
-        listener::BACKLOG,
+        listener,
     },
     observe::{metrics::Metrics, telemetry, traces},
     os::{clock::Clock, random},
@@ -124,6 +125,7 @@ enum ProcessUse {
 
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
+    addresses::load(&config.data_dir);
     let booted = open::boot(config, clock, || {
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
@@ -174,17 +176,17 @@ impl Sockets {
                 source,
             }
         };
-        let parse = |address: &str| address.parse::<SocketAddr>().map_err(std::io::Error::other);
+        let parse = |address: &str| {
+            let parsed = address.parse::<SocketAddr>();
+            parsed
+                .map(listener::bindable)
+                .map_err(std::io::Error::other)
+        };
         let quic = parse(&config.listen)
             .and_then(transport::bind)
             .map_err(refused(&config.listen, "listen"))?;
         let listen = |address: &String, key| {
-            let listener = parse(address).and_then(|address| {
-                let listener = TcpListener::bind(address)?;
-                socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
-                listener.set_nonblocking(true)?;
-                Ok(listener)
-            });
+            let listener = parse(address).and_then(listener::bind);
             listener.map_err(refused(address, key))
         };
         Ok(Self {
@@ -266,6 +268,8 @@ async fn run_node(
             tasks.spawn(reload.run(ended.clone()));
         }
     }
+    let saving = addresses::keep_saved(config.data_dir.clone());
+    tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
     let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
     tracing::info!(
@@ -318,9 +322,8 @@ async fn run_node(
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || flushed?.err().map(|error| error.to_string());
-    if let Some(reason) = host.store_failure().or_else(flush_failure) {
-        let error = ServeError::store(&config.data_dir, &reason);
+    let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
+    if let Some(error) = host.take_failure().or_else(flush_failure) {
         tracing::error!("{error}");
         return Err(error);
     }
@@ -418,7 +421,7 @@ fn build_server(
         disk: DiskSpace {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
-            is_low: AtomicBool::new(false),
+            checked: Notify::new(),
             watchdog,
         },
     }));
@@ -477,6 +480,13 @@ impl Server {
                 .clone()
                 .run_until_cancelled_owned(host.clone().run_credential_sweep()),
         );
+        let monitor = HealthMonitor {
+            host: host.clone(),
+            tls: self.public_tls.subscribe(),
+            http: self.http_settings.address.clone(),
+            redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
+        };
+        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run()));
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(frontend), listener));
@@ -491,7 +501,6 @@ impl Server {
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
-        tasks.spawn(reload::watch_cert_expiry(host.clone(), ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {

@@ -12,6 +12,7 @@
 //! out again, and keep it overloaded for good.
 
 use std::{
+    net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -23,10 +24,10 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, close, connect},
+    transport::{ConnectFailure, Resolver, close, connect, rejection},
 };
 use quorate_core::message::{Class, Message, batch, wire};
-use quorate_ring::Member;
+use quorate_ring::{ClusterVersion, Member};
 use quorate_wire::Hello;
 use tokio::{
     sync::{Notify, Semaphore},
@@ -70,7 +71,9 @@ pub(crate) struct Link {
     name: String,
     address: String,
     config: Mutex<quinn::ClientConfig>,
-    hello: Hello,
+    hello: Mutex<Hello>,
+    /// The newest cluster version that the peer supported when it last connected to this node.
+    peer_version: Mutex<Option<ClusterVersion>>,
     cluster: u128,
     control: SendQueue,
     data: SendQueue,
@@ -80,6 +83,8 @@ pub(crate) struct Link {
     published: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
+    /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
+    seen_at: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
     failure: Mutex<Option<(Instant, String)>>,
     /// True if there was a message to send since the link has last looked.
@@ -108,8 +113,6 @@ enum DialError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Credential(#[from] BadCredential),
-    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    Silent,
 }
 
 impl Link {
@@ -125,7 +128,8 @@ impl Link {
             name,
             address,
             config: Mutex::new(config),
-            hello,
+            hello: Mutex::new(hello),
+            peer_version: Mutex::default(),
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
             data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
@@ -133,6 +137,7 @@ impl Link {
             published: SendQueue::new(buffers.relay.sub_pool(SEND_QUEUE_PARTS)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
+            seen_at: Mutex::new(None),
             failure: Mutex::new(None),
             is_used: AtomicBool::new(false),
             used: Notify::new(),
@@ -352,7 +357,9 @@ impl Link {
     }
 
     /// Tries a failed link again at once, because the peer has just connected to this node.
-    pub(crate) fn reconnect_now(&self) {
+    pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
+        from.set_ip(from.ip().to_canonical());
+        *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_used();
         }
@@ -442,16 +449,42 @@ impl Link {
         }
     }
 
+    /// Makes future handshakes fail unless the peer supports this cluster version.
+    pub(crate) fn require_version(&self, version: ClusterVersion) {
+        self.hello
+            .lock()
+            .expect("a panic ends the process")
+            .proto_min = version.get();
+    }
+
+    pub(crate) fn set_peer_version(&self, version: ClusterVersion) {
+        *self.peer_version.lock().expect("a panic ends the process") = Some(version);
+    }
+
+    /// True if the peer is known to support the cluster version of this release, and is not unreachable.
+    pub(crate) fn is_peer_upgraded(&self) -> bool {
+        let version = *self.peer_version.lock().expect("a panic ends the process");
+        version >= Some(ClusterVersion::NEWEST) && self.last_connect_error().is_none()
+    }
+
     async fn dial(
         &self,
         endpoint: &Endpoint,
     ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+        // While DNS is down, this is the only way to find a peer that is new or has moved.
+        let seen_at = *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(seen_at) = seen_at.filter(|_| self.last_connect_error().is_some()) {
+            Resolver::system().suggest(&self.address, seen_at);
+        }
+        let mut opened = None;
         let dialled = async {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
+            opened = Some(connection.clone());
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = Frames::new(recv);
+            let hello = self.hello.lock().expect("a panic ends the process").clone();
             frames
-                .send_hello(&mut send, &self.hello, self.cluster)
+                .send_hello(&mut send, &hello, self.cluster)
                 .await
                 .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))
@@ -464,11 +497,13 @@ impl Link {
             }
             sleep(HANDSHAKE_TIMEOUT.saturating_sub(QUEUE_TIMEOUT)).await;
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             dialled = dialled => dialled,
-            () = silence => Err(DialError::Silent),
-        }
+            () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
+        };
+        let rejection = opened.as_ref().and_then(rejection);
+        rejection.map_or(result, |why| Err(why.into()))
     }
 
     /// Sends the link's buffered messages to the peer until the connection ends. Returns why it has failed,

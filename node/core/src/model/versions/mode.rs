@@ -21,6 +21,7 @@ pub mod counter;
 pub mod document;
 mod interface;
 pub(crate) mod lww;
+pub mod restore;
 pub(crate) mod set;
 pub(crate) mod siblings;
 pub mod strong;
@@ -28,7 +29,8 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, bucket_error,
+    BucketRules, Compaction, ConflictList, Effect, EffectOf, FirstRead, Protocol, Retries,
+    TtlStart, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
@@ -58,6 +60,7 @@ impl Effect {
             Self::Overwrite => lww::OVERWRITE,
             Self::Increment(_) => counter::INCREMENT,
             Self::EditDocument(edit) => document::write_rules(edit),
+            Self::Restore => restore::RESTORE,
         }
     }
 }
