@@ -65,11 +65,9 @@ pub(crate) fn validate_and_start(
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(quorum_options_error(&bucket));
     }
-    rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
-    // Who asks several sites wants what their owners hold, and not what is within reach.
-    rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
     // The server paces such gets, but not the reads of a waiting request.
     rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
+    let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
     let seen = if bucket.rules().uses_consensus() {
         VersionVector::new()
     } else {
