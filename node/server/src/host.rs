@@ -378,14 +378,7 @@ impl Host {
         match request.recipient {
             Recipient::Nobody => self.metrics.count_cancelled(op, took),
             Recipient::SendQueue { batch, frame } => {
-                Buffers::fit_response(
-                    &batch.send_queue.pool,
-                    &mut response,
-                    batch.answer_bytes_max(),
-                    |limit| {
-                        self.metrics.count_limit_reached(limit);
-                    },
-                );
+                batch.fit_response(&mut response, &self.metrics);
                 self.metrics.count_served(op, &response, took);
                 send_response(&batch.send_queue, frame, &response);
             }

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use quorate_core::message::{Message, batch};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
-use super::send_queue::{PushError, SendQueue};
+use super::{
+    buffers::Buffers,
+    send_queue::{PushError, SendQueue},
+};
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
 /// A client's requests wait while it holds one of this many parts of the memory for answers.
@@ -22,6 +25,35 @@ pub(crate) struct ClientBatch {
 }
 
 impl ClientBatch {
+    /// Shortens a response for which the connection has no room.
+    ///
+    /// A client of protocol 1 cannot tell that something was omitted. It would lose its session's context, or
+    /// back up a document without all conflicts, so it gets a complete response or an error.
+    pub(crate) fn fit_response(&self, response: &mut Response, metrics: &Metrics) {
+        if self.send_queue.protocol == 1 {
+            if matches!(response, Response::Written(_)) {
+                return;
+            }
+            if let Response::Got(got) = response
+                && got
+                    .siblings
+                    .iter()
+                    .any(|version| version.omitted_conflicts > 0)
+            {
+                let text = "the document has too many conflicts for one response; use a client of release 0.4 \
+                    or later";
+                *response = Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, text));
+            }
+        }
+        let count = |limit| metrics.count_limit_reached(limit);
+        Buffers::fit_response(
+            &self.send_queue.pool,
+            response,
+            self.answer_bytes_max(),
+            count,
+        );
+    }
+
     /// Returns the size of the largest answer that the connection may still take. A connection within
     /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
     pub(crate) fn answer_bytes_max(&self) -> usize {

@@ -30,6 +30,8 @@ pub(crate) struct SendQueue {
     state: Mutex<SendQueueState>,
     filled: Notify,
     pub(crate) pool: Arc<BytePool>,
+    /// The protocol version that was negotiated with the receiver.
+    pub(crate) protocol: u16,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +80,7 @@ impl SendQueue {
             state: Mutex::default(),
             filled: Notify::new(),
             pool,
+            protocol: quorate_wire::hello::PROTOCOL_MAX,
         }
     }
 

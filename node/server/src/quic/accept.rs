@@ -407,7 +407,7 @@ impl QuicAcceptor {
                 self.host.metrics.count_refused(Limit::Connections);
                 connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
-        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
+        let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -418,7 +418,16 @@ impl QuicAcceptor {
             .sub_pool(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
-            self.spawn_client_stream(connection, &principal, &pool, &arriving, send, frames)
+            let mut queue = SendQueue::new(pool.clone());
+            queue.protocol = queue.protocol.min(hello.proto_max);
+            self.spawn_client_stream(
+                connection,
+                &principal,
+                Arc::new(queue),
+                &arriving,
+                send,
+                frames,
+            )
         };
         let send_queue = spawn(send, frames);
         self.host.clients.add(&send_queue);
@@ -446,12 +455,11 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         principal: &Arc<Principal>,
-        pool: &Arc<BytePool>,
+        send_queue: Arc<SendQueue>,
         arriving: &Arc<BytePool>,
         mut send: quinn::SendStream,
         requests: Frames,
     ) -> Arc<SendQueue> {
-        let send_queue = Arc::new(SendQueue::new(pool.clone()));
         send_queue.open();
         let writer = send_queue.clone();
         let gone = connection.clone();

@@ -30,7 +30,7 @@ use crate::{
         operation::{Flow, Input, Operation},
         resend::Resend,
     },
-    serve::admin::status::has_left,
+    serve::admin::status::{has_left, last_to_leave},
     storage::ring::store_directory_version,
 };
 
@@ -69,6 +69,8 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
 fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let mut nodes = serving_nodes(cx);
     nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
+    let former = last_to_leave(cx.cluster).map(|member| member.id);
+    nodes.extend(former.filter(|node| cx.cluster.is_up(*node)));
     nodes
 }
 

@@ -89,7 +89,7 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
 }
 
 /// Returns the nodes that the last ring change took out of the ring. Earlier ones are pending members.
-fn last_to_leave(cluster: &Cluster) -> impl Iterator<Item = &Member> {
+pub(crate) fn last_to_leave(cluster: &Cluster) -> impl Iterator<Item = &Member> {
     let old = cluster.config.old.iter().flat_map(Ring::members);
     old.filter(|member| !is_ring_member(&cluster.config, member.id))
 }

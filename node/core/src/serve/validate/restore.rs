@@ -85,9 +85,12 @@ pub(super) fn effect_for_old_cli(
     parts: &CommonParts,
     request: &WriteRequest,
 ) -> Option<EffectOf> {
-    let is_old_restore = !RESTORE.is_open(cx.cluster.version())
-        && parts.bucket.info.mode == Mode::Document
+    let is_old_restore = parts.bucket.info.mode == Mode::Document
         && request.blind
         && parts.timing.issued_ms < cx.guessed_time_ms().saturating_sub(SKEW_MAX_MS / 2);
-    is_old_restore.then_some(document::effect_of_old_restore)
+    is_old_restore.then_some(if RESTORE.is_open(cx.cluster.version()) {
+        document::effect_with_advice_to_upgrade
+    } else {
+        document::effect_of_old_restore
+    })
 }

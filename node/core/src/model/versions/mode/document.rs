@@ -89,6 +89,17 @@ pub(crate) fn effect_of_old_restore(
     effect_within(bucket, request, OUTGROWN_FACTOR)
 }
 
+/// Returns the ordinary effect of such a put, once the higher limits are gone.
+pub(crate) fn effect_with_advice_to_upgrade(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<Effect, ErrorBody> {
+    effect_of_request(bucket, request).map_err(|mut error| {
+        error.message += ". To restore such a document, use the CLI of release 0.4 or later";
+        error
+    })
+}
+
 /// Returns the effect of a request, with the limits on fields and bytes multiplied by `factor`.
 fn effect_within(
     bucket: &BucketInfo,
