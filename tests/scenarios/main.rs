@@ -16,6 +16,7 @@
 //! | both sides of a cut | `network_partitions` |
 //! | grants and revocations | `access` |
 //! | bulk loads | `swaps` |
+//! | keys from backups | `restores` |
 //! | several sites | `sites` |
 //! | large clusters | `scale` |
 //! | paths that few seeds reach | `rare_paths` |
@@ -69,6 +70,7 @@ mod quarantine;
 mod rare_paths;
 mod reads;
 mod rebuilt;
+mod restores;
 mod retries;
 mod ring;
 mod scale;
@@ -79,6 +81,8 @@ mod storage;
 mod strong;
 mod swaps;
 mod tokens;
+mod upgrade;
+mod zones;
 
 const KEY: u32 = 0;
 

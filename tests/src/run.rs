@@ -86,10 +86,12 @@ pub fn run(options: Options, print: bool) -> Report {
     world.query_some();
     world.count_some();
     world.use_some_document();
+    world.plan_lifetimes();
     world.plan_consumers();
     world.plan_convergence();
     world.probe_overlap();
     world.plan_drain();
+    world.plan_upgrade();
     world.plan_define();
     world.take_some_token();
     world.swap_some();
@@ -139,6 +141,7 @@ impl World {
         }
         self.discard_dead_disks();
         self.forget_dead_spares();
+        self.complete_upgrade()?;
         self.abandon_last_load()?;
         self.take_last_tokens();
         let mut rounds = 0;
@@ -177,6 +180,7 @@ impl World {
         self.expire()?;
         self.scrub_everything()?;
         self.verify_everything()?;
+        self.read_timed_keys();
         self.list_everything()?;
         self.query_everything()?;
         self.follow_to_the_end()?;
@@ -488,6 +492,7 @@ impl World {
             ("deaths", self.deaths),
             ("definitions", self.bucket_changes.history.changes()),
             ("swaps", self.swaps.oracle.count),
+            ("rollbacks", self.swaps.oracle.rollbacks.count()),
             ("tokens", self.tokens.oracle.count()),
             ("lost", net.lost),
             ("cut", net.cut),
@@ -529,6 +534,7 @@ impl World {
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
         faults.extend(self.documents.named());
+        faults.extend(self.lifetimes.named());
         faults.extend(self.consumers.named());
         faults.extend([
             ("converged", self.convergence.ended),

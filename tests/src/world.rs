@@ -41,6 +41,7 @@ use crate::{
         documents::DocumentClients,
         feeds::Consumers,
         history::{History, Seen},
+        lifetimes::LifetimeClients,
         operator::Operator,
         overlap::OverlapClient,
         queries::Queries,
@@ -48,6 +49,7 @@ use crate::{
         strong::StrongClients,
         swaps::SwapClients,
         tokens::TokenClients,
+        upgrade::Upgrade,
         workload::{Attempt, Call, Heard, Workload},
     },
     faults::{nemesis::Nemesis, node_loss::NodeLoss},
@@ -179,6 +181,8 @@ pub struct World {
     pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
+    /// The release of each node, and the progress of the upgrade.
+    pub upgrade: Upgrade,
     pub(crate) tokens: TokenClients,
     pub(crate) swaps: SwapClients,
     /// Clients of strong keys.
@@ -186,6 +190,7 @@ pub struct World {
     /// Clients of counters and sets.
     pub(crate) counters: CounterClients,
     pub(crate) documents: DocumentClients,
+    pub(crate) lifetimes: LifetimeClients,
     /// Clients that send queries.
     pub queries: Queries,
     pub(crate) consumers: Consumers,
@@ -286,10 +291,12 @@ impl World {
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
             swaps: SwapClients::new(&options),
+            upgrade: Upgrade::new(&options),
             tokens: TokenClients::new(&options),
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
             documents: DocumentClients::new(&options),
+            lifetimes: LifetimeClients::new(&options),
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
             convergence: ConvergenceClient::new(options.seed),
@@ -368,9 +375,11 @@ impl World {
             Event::Count => self.count_some(),
             Event::Document => self.use_some_document(),
             Event::DocumentAgain(op) => self.repeat_document_write(op),
+            Event::Lifetime(key) => self.use_timed_key(key),
             Event::Follow(consumer) => self.follow(consumer),
             Event::Converge => self.ask_whether_converged(),
             Event::Overlap => self.probe_overlap(),
+            Event::Upgrade => self.continue_upgrade(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Swap => self.swap_some(),
@@ -449,6 +458,7 @@ impl World {
         }
         self.convergence_heard(serial, &heard);
         self.overlap_heard(serial, &heard);
+        self.lifetime_heard(serial, &heard);
         let call = self.workload.call(serial);
         if let Some(Call::Query(asked)) = &call {
             self.query_heard(asked, &heard);
@@ -663,6 +673,9 @@ impl World {
                 self.rule(Err(broken));
                 break;
             }
+            let Some(output) = self.pass_through_release(node, &machine, output) else {
+                continue;
+            };
             match output {
                 Output::Send { to, class, message } => self.say(node, &machine, to, class, message),
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),

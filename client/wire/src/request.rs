@@ -6,6 +6,8 @@
 //! A node refuses a request with a field that it does not know, because the field might change which
 //! key is meant. So a field that is added later must be left out while it has its default.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,10 @@ pub enum Request {
     Put(WriteRequest),
     /// Write a tombstone.
     Delete(WriteRequest),
+    /// Give a key all its values from a backup in one step, regardless of the bucket's limits. Needs the
+    /// role `admin` and a `guard`. Fails with `conflict` if the key has changed since `context` was read,
+    /// or if it has a record and there is no context.
+    Restore(WriteRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.
@@ -77,6 +83,10 @@ pub struct GetRequest {
     pub background: bool,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// True to list the conflicts that a response normally [omits](crate::Version::omitted_conflicts), as
+    /// far as they fit into a frame. A node runs only a few such reads at a time. Since protocol 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_conflicts: bool,
 }
 
 /// The maximum number of contexts in [`GetRequest::seen`].
@@ -182,7 +192,7 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
     /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix
-    /// milliseconds, or zero. The first node sets it before it forwards the write, and a restore backdates
+    /// milliseconds, or zero. The first node sets it before it forwards the write, and `salvage` backdates
     /// its writes with it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
@@ -204,6 +214,39 @@ pub struct WriteRequest {
     pub if_version: Option<u64>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
+    /// Required in a [`Request::Restore`], and rejected in a put or a delete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<crate::Restore>>,
+    /// What the sender assumed about the bucket when it planned the write. Since protocol 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard: Option<WriteGuard>,
+}
+
+/// An assumption about the bucket of a write. If it no longer holds, the write fails with `unknown_bucket`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WriteGuard {
+    /// The bucket has this [id](crate::BucketInfo::id), so it has been neither recreated nor swapped.
+    BucketId(u64),
+    /// The write belongs to the open bulk load with this [ticket](crate::bulk_load::BulkLoad::ticket).
+    LoadTicket(u64),
+}
+
+impl Request {
+    /// Returns the request without the fields that a node with this protocol version would reject.
+    #[must_use]
+    pub fn for_protocol(&self, protocol: u16) -> Cow<'_, Self> {
+        if protocol >= 2 {
+            return Cow::Borrowed(self);
+        }
+        let mut request = self.clone();
+        if let Self::Put(write) | Self::Delete(write) = &mut request {
+            write.guard = None;
+        } else if let Self::Get(get) = &mut request {
+            get.all_conflicts = false;
+        }
+        Cow::Owned(request)
+    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]

@@ -1,6 +1,8 @@
-//! The bytes of patches and conflicts.
+//! The bytes of patches, conflicts, restores and guards.
 
-use quorate_wire::{Conflicts, Mode, Update, Version};
+use quorate_wire::{
+    Conflicts, Mode, Request, Restore, RestoredSibling, Update, Version, WriteGuard, WriteRequest,
+};
 
 #[test]
 fn documents_have_these_bytes() {
@@ -13,4 +15,29 @@ fn documents_have_these_bytes() {
     let bytes = rmp_serde::to_vec_named(&version).unwrap();
     assert!(bytes.ends_with(b"\xa9conflicts\x81\xa2/a\x91\xc4\x041.10"));
     assert_eq!(rmp_serde::from_slice::<Version>(&bytes).unwrap(), version);
+}
+
+#[test]
+fn a_restore_has_these_bytes() {
+    let restore = Restore {
+        began_ms: Some(2),
+        siblings: vec![RestoredSibling::default()],
+        conflicts: Conflicts::from([("/a".to_owned(), vec!["3".into()])]),
+    };
+    let bytes = b"\x83\xa8began_ms\x02\xa8siblings\x91\x83\xa5value\xc4\x00\
+        \xadexpires_at_ms\xc0\xaccontent_type\xc0\xa9conflicts\x81\xa2/a\x91\xc4\x013";
+    assert_eq!(rmp_serde::to_vec_named(&restore).unwrap(), bytes);
+}
+
+#[test]
+fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
+    let write = WriteRequest {
+        guard: Some(WriteGuard::LoadTicket(7)),
+        ..WriteRequest::default()
+    };
+    let bytes = rmp_serde::to_vec_named(&write).unwrap();
+    assert!(bytes.ends_with(b"\xa5guard\x81\xabload_ticket\x07"));
+    let put = Request::Put(write);
+    assert_eq!(*put.for_protocol(2), put);
+    assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
+use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
 use crate::{
     cluster::{
@@ -40,9 +40,11 @@ pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
 mod floors;
+mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
+pub mod lineage;
 pub(crate) mod majorities;
 pub(crate) mod members;
 pub(crate) mod options;
@@ -55,6 +57,18 @@ pub mod pending;
 const SITE_MEMBERS_MIN: usize = 3;
 /// The address that clients get for a removed member while its data still moves. Nobody can dial it.
 const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The observations from which `health` derives conditions.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    /// The conditions of this node that the server has observed.
+    pub(crate) of_host: Vec<NodeCondition>,
+    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
+    /// report, because a node whose disk hangs cannot adopt the next one.
+    obstacles: LiteMap<NodeId, ConditionKind>,
+    /// When each dead member last asked to join, which is its only sign of life.
+    removed_heard: LiteMap<NodeId, Instant>,
+}
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]
@@ -98,6 +112,7 @@ pub(crate) struct Cluster {
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
     pub(crate) host_status: HostStatus,
+    pub(crate) health: Health,
     /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
@@ -142,6 +157,7 @@ impl Cluster {
             drained: None,
             stopping: None,
             host_status: HostStatus::default(),
+            health: Health::default(),
             gaps: Vec::new(),
         };
         cluster.update_remote_members();
@@ -208,21 +224,29 @@ impl Cluster {
         }
     }
 
-    /// Puts a configuration into force, and returns the previous one.
+    /// Checks that this release can decode the buckets and the access table of a configuration.
+    pub(crate) fn check_readable(&self, config: &ClusterConfig) -> Result<(), BadCatalogue> {
+        if config.buckets != self.config.buckets {
+            Catalogue::of_config(config, self.founding.replicas_limit())?;
+        }
+        AccessTable::of_config(config).map(drop)
+    }
+
+    /// Puts a [readable](Self::check_readable) configuration into force, and returns the previous one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
         (self.ring, self.other) = read_and_second_rings(config);
-        if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
-            && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
-        {
+        let checked = "only a readable configuration is stored";
+        if config.buckets != self.config.buckets || !self.ring.rules().is_empty() {
+            let agreed =
+                Catalogue::of_config(config, self.founding.replicas_limit()).expect(checked);
             self.catalogue = agreed;
         }
-        if config.access != self.config.access
-            && let Ok(agreed) = AccessTable::of_config(config)
-        {
+        if config.access != self.config.access {
+            let agreed = AccessTable::of_config(config).expect(checked);
             self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));

@@ -5,6 +5,8 @@ mod directories;
 mod examples;
 mod late;
 mod library;
+mod linearizability;
+mod machines;
 mod many_keys;
 mod mirror;
 mod moving;

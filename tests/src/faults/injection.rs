@@ -574,7 +574,7 @@ impl World {
         damaged
     }
 
-    /// Destroys the disk block that holds a node's record of this key. The rest of its collection is lost too.
+    /// Destroys the disk block that holds a node's record of this key, and the rest of its collection.
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let stored = &self.layout.store_keys[index_of(key)];
         let token = token_of(stored);

@@ -76,6 +76,7 @@ impl World {
                 self.counters.minted(op.id, self.now);
                 self.counters.members.minted(key, op.id);
                 self.documents.minted(op.id, self.now);
+                self.lifetimes.minted(op.id);
                 false
             }
             NodeEvent::Reached(mark) => {
@@ -114,6 +115,9 @@ impl World {
             // The simulated network never corrupts messages, so a damaged message means that its sender
             // passed on bad data.
             NodeEvent::DamagedMessage { .. } => self.never("no phantom (P8)", event),
+            NodeEvent::UnreadableConfig { .. } | NodeEvent::Unreadable(_) => {
+                self.never(super::formats::PROMISE, event)
+            }
             NodeEvent::RingFork { .. } => self.never("single ring history (W8)", event),
             NodeEvent::FallbackUsed { .. }
             | NodeEvent::HintDelivered { .. }

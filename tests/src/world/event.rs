@@ -63,6 +63,8 @@ pub enum Event {
     Document,
     /// A client repeats the write of a document that has this number.
     DocumentAgain(usize),
+    /// The client of the expiring key with this number takes its next step.
+    Lifetime(usize),
     /// The consumer with this number asks for a page of its feed.
     Follow(usize),
     /// The operator asks whether the replicas have converged.
@@ -81,6 +83,8 @@ pub enum Event {
     Operator,
     /// A node learns that a client cancels an attempt.
     Cancel(usize, u64),
+    /// An operator takes the next step of a rolling upgrade.
+    Upgrade,
     /// An operator drains a node, or puts it back into service.
     Drain,
     /// A client creates, changes or drops a bucket.

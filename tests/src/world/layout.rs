@@ -13,11 +13,12 @@ use quorate_core::{
     storage::RecordKey,
 };
 use quorate_ring::{
-    BucketPlacements, Change, ClusterConfig, Member, NodeId, Partitions, Placement, Plan, Ring,
-    Staged, Token,
+    BucketPlacements, Change, ClusterConfig, ClusterVersion, Member, NodeId, Partitions, Placement,
+    Plan, Ring, Staged, Token,
 };
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, name};
 
+use crate::clients::lifetimes;
 use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
 use crate::oracle::tokens;
 
@@ -174,11 +175,15 @@ impl Layout {
     /// If the name is not that of a node.
     #[must_use]
     pub fn member_in(name: &str, sites: &SiteOptions) -> Member {
-        if !sites.is_on() {
-            return Self::member(name);
-        }
         let number: usize = name[1..].parse().expect("nodes are named n1, n2 and so on");
-        Self::member(name)
+        let mut member = Self::member(name);
+        if let Some(zone) = (number - 1).checked_rem(sites.zones) {
+            member.zone = format!("z{zone}");
+        }
+        if !sites.is_on() {
+            return member;
+        }
+        member
             .in_site(SITES[sites.site(number - 1)])
             .expect("the names of sites are good")
     }
@@ -195,6 +200,13 @@ impl Layout {
 pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
     ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
+        // With a predecessor, the cluster counts as one that the previous release has founded.
+        previous: run.upgrades.into(),
+        version: if run.upgrades {
+            ClusterVersion::OLDEST
+        } else {
+            ClusterVersion::NEWEST
+        },
         ..ClusterConfig::founding(ring.clone())
     }
 }
@@ -275,6 +287,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     if run.data.documents {
         index_documents(&mut catalogue, author);
     }
+    lifetimes::create_buckets(&mut catalogue, author, ring, run);
     if let Some((r, w)) = run.sites.overlap {
         let options = BucketOptions {
             placement: Some(OVERLAP.to_owned()),

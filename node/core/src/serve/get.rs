@@ -49,6 +49,7 @@ pub(crate) fn read_rules(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
         trusts_absence: true,
+        all_conflicts: false,
     })
 }
 
@@ -64,9 +65,9 @@ pub(crate) fn validate_and_start(
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(quorum_options_error(&bucket));
     }
-    rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
-    // Who asks several sites wants what their owners hold, and not what is within reach.
-    rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
+    // The server paces such gets, but not the reads of a waiting request.
+    rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
+    let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
     let seen = if bucket.rules().uses_consensus() {
         VersionVector::new()
     } else {
@@ -88,6 +89,7 @@ pub(crate) fn start_for_feed(
         scope: SiteScope::local(cx.cluster.me),
         sloppy: false,
         trusts_absence: true,
+        all_conflicts: false,
     };
     start_with_notifiers(
         cx,

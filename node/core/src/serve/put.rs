@@ -145,6 +145,8 @@ pub(crate) struct WriteOp {
     fallbacks: LiteMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
+    /// Until when a write that has met its quorum waits for a copy in another zone.
+    zone_deadline: Option<Instant>,
     /// The id of the requests to the replicas. It changes when the ring changes or a fallback is reused, so
     /// that acknowledgements which are still on their way do not count.
     rpc: RpcId,
@@ -195,6 +197,7 @@ impl WriteOp {
             durable: BTreeSet::new(),
             fallbacks,
             hinted: BTreeSet::new(),
+            zone_deadline: None,
             rpc: handle.first_rpc_id(),
             request: None,
         })
@@ -236,7 +239,9 @@ impl WriteOp {
             scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_skip_read(),
-        };
+            all_conflicts: false,
+        }
+        .in_sites(self.sites_to_read(), &self.write.bucket.info);
         let read = cx.out.new_handle();
         let record_key = self.write.record_key.clone();
         let op = ReadOp::start(
@@ -248,6 +253,18 @@ impl WriteOp {
             now + time,
         );
         op.map(|op| cx.spawn(read, op)).is_ok()
+    }
+
+    /// Returns how many sites the preceding read asks: those of the write, if the read decides what the write
+    /// does. Looking for earlier attempts or timestamps is not worth a round trip to another site.
+    fn sites_to_read(&self) -> u8 {
+        let decides = match self.write.effect.rules().first_read {
+            FirstRead::No | FirstRead::IfStrictMajority => {
+                self.write.precondition != Precondition::None
+            }
+            FirstRead::LikeGet { .. } | FirstRead::Always => true,
+        };
+        if decides { self.scope.count } else { 1 }
     }
 
     const fn reads_like_get(&self) -> bool {
@@ -303,13 +320,8 @@ impl WriteOp {
         };
         self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
         let rules = self.write.bucket.rules();
-        // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
-        let is_undecided = self.write.precondition == Precondition::Absent
-            && base
-                .as_ref()
-                .is_some_and(|base| cx.time_for_expiry(base).is_none());
         let is_blind = self.write.effect.rules().needs_time && cx.cluster_time_ms().is_none();
-        let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
+        let stamp = if self.write.timing.lacks_time || is_blind {
             Err(Limit::ClocksCompared)
         } else {
             rules.stamps_writes.then(|| cx.next_stamp()).transpose()
@@ -362,6 +374,7 @@ impl WriteOp {
         let intent = Intent {
             write: version,
             effect: write.effect,
+            restoration: write.restoration.clone(),
             base,
             gc_epoch,
             admission: Admission {
@@ -428,12 +441,16 @@ impl WriteOp {
 
     /// Answers the client if the quorum is met.
     fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if !self.meets_quorum(&self.quorum) {
+            self.zone_deadline = None;
+            return self.wait();
+        }
+        if self.awaits_another_zone(cx) {
+            return self.wait();
+        }
         let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
             return self.wait();
         };
-        if !self.meets_quorum(&self.quorum) {
-            return self.wait();
-        }
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
         // A new increment has just ended the old windows of its counter. A known retry has not.
         let retried_ms = cx.cluster_time_ms().filter(|_| dot.is_none());
@@ -446,6 +463,8 @@ impl WriteOp {
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = version_set.shown_to_writer(self.write.op, own, now_ms);
+        // The sender of a restore knows the values, which may be very large.
+        let siblings = siblings.filter(|_| self.write.restoration.is_none());
         let default_number = self
             .changes
             .or_else(|| self.write.effect.rules().default_number);
@@ -461,6 +480,7 @@ impl WriteOp {
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
+            unread_context: None,
             resent: self.write.is_resent,
             number: version_set.rules().number().or(default_number),
         };
@@ -635,6 +655,9 @@ impl WriteOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
+        if self.zone_deadline.is_some_and(|at| at <= now) {
+            return self.reply_if_quorum_met(cx);
+        }
         if self.deadline <= now {
             let error = if self.try_cancel(cx) {
                 self.unapplied_timeout_error()
@@ -654,6 +677,9 @@ impl WriteOp {
         }
         self.resend_due(cx);
         self.replace_silent_nodes(cx);
+        if self.zone_deadline.is_some() {
+            return self.reply_if_quorum_met(cx);
+        }
         self.wait()
     }
 
@@ -669,6 +695,13 @@ impl WriteOp {
     /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
     /// still count.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        // The new owner of a load starts to write as soon as the nodes have this configuration.
+        let write = &self.write;
+        if let Err(error) = cx.cluster.catalogue.check_guard(&write.bucket, write.guard)
+            && self.try_cancel(cx)
+        {
+            return self.fail(cx, error);
+        }
         self.quorum =
             cx.cluster
                 .joint_quorum(&self.write.record_key, self.write.threshold, self.scope);
@@ -711,9 +744,12 @@ impl Operation for WriteOp {
         };
         let next = match self.phase {
             WritePhase::Minting(until) | WritePhase::AwaitingLease(until) => Some(until),
-            WritePhase::Reading(_) | WritePhase::Replicating { .. } => {
-                self.waiting.values().map(next).min()
-            }
+            WritePhase::Reading(_) | WritePhase::Replicating { .. } => self
+                .waiting
+                .values()
+                .map(next)
+                .chain(self.zone_deadline)
+                .min(),
         };
         Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
     }

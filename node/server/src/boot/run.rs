@@ -11,7 +11,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,15 +22,17 @@ use quorate_wire::Hello;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
-    sync::{Semaphore, mpsc, watch},
+    sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    addresses,
     open::{self, Booted},
     record::MembershipFile,
+    rejoin,
     reload::{self, Reload},
 };
 use crate::{
@@ -42,19 +44,20 @@ use crate::{
         store_thread::{self, StoreJoin, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskSpace, Host, HostParts, resident},
+    host::{Dialler, DiskSpace, Host, HostParts, health::HealthMonitor, resident},
     http::{self, HttpFrontend},
     net::{
         address,
         buffers::Buffers,
         frames::quic_close_code,
         link::{Link, REDIALS_MAX},
-        listener::BACKLOG,
+        listener,
     },
     observe::{metrics::Metrics, telemetry, traces},
     os::{clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
+        incumbents::Incumbents,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
@@ -124,6 +127,7 @@ enum ProcessUse {
 
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
+    addresses::load(&config.data_dir);
     let booted = open::boot(config, clock, || {
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
@@ -174,17 +178,17 @@ impl Sockets {
                 source,
             }
         };
-        let parse = |address: &str| address.parse::<SocketAddr>().map_err(std::io::Error::other);
+        let parse = |address: &str| {
+            let parsed = address.parse::<SocketAddr>();
+            parsed
+                .map(listener::bindable)
+                .map_err(std::io::Error::other)
+        };
         let quic = parse(&config.listen)
             .and_then(transport::bind)
             .map_err(refused(&config.listen, "listen"))?;
         let listen = |address: &String, key| {
-            let listener = parse(address).and_then(|address| {
-                let listener = TcpListener::bind(address)?;
-                socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
-                listener.set_nonblocking(true)?;
-                Ok(listener)
-            });
+            let listener = parse(address).and_then(listener::bind);
             listener.map_err(refused(address, key))
         };
         Ok(Self {
@@ -266,6 +270,8 @@ async fn run_node(
             tasks.spawn(reload.run(ended.clone()));
         }
     }
+    let saving = addresses::keep_saved(config.data_dir.clone());
+    tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
     let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
     tracing::info!(
@@ -278,6 +284,8 @@ async fn run_node(
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
+    let eviction = host.process.eviction();
+    let evicted = eviction.map(|why| rejoin::record_eviction(&config.data_dir, why));
     http_tasks.stop(&stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
@@ -318,13 +326,12 @@ async fn run_node(
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || flushed?.err().map(|error| error.to_string());
-    if let Some(reason) = host.store_failure().or_else(flush_failure) {
-        let error = ServeError::store(&config.data_dir, &reason);
+    let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
+    if let Some(error) = host.take_failure().or_else(flush_failure) {
         tracing::error!("{error}");
         return Err(error);
     }
-    Ok(if is_closed { reason } else { ExitReason::Cut })
+    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Cut }), Err)
 }
 
 fn build_quic_endpoint(
@@ -404,6 +411,7 @@ fn build_server(
     let (readers, reads) = Readers::new(&buffers.reads, read);
     let host = Arc::new(Host::new(HostParts {
         node: booted.node,
+        process: booted.process,
         tokens: booted.tokens,
         store: commands,
         readers,
@@ -418,7 +426,7 @@ fn build_server(
         disk: DiskSpace {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
-            is_low: AtomicBool::new(false),
+            checked: Notify::new(),
             watchdog,
         },
     }));
@@ -468,6 +476,7 @@ impl Server {
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
+            incumbents: Arc::new(Incumbents::new(self.endpoint.clone())),
             tasks: tasks.clone(),
             stop: ended.clone(),
         };
@@ -477,6 +486,13 @@ impl Server {
                 .clone()
                 .run_until_cancelled_owned(host.clone().run_credential_sweep()),
         );
+        let monitor = HealthMonitor {
+            host: host.clone(),
+            tls: self.public_tls.subscribe(),
+            http: self.http_settings.address.clone(),
+            redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
+        };
+        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run()));
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(frontend), listener));
@@ -491,7 +507,6 @@ impl Server {
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
-        tasks.spawn(reload::watch_cert_expiry(host.clone(), ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
@@ -533,12 +548,14 @@ async fn run_links(
         let ended = ended.clone();
         let host = host.clone();
         tasks.spawn(async move {
+            let introduce = |name: &str| host.peer_hello(name);
             // Biased: stopping comes first.
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
                 () = link.until_replaced() => {}
-                () = link.run(endpoint, &redials, |peer| host.check_user(peer)) => {}
+                () = host.stop_if_duplicate(&link) => {}
+                () = link.run(endpoint, &redials, introduce, |peer| host.check_user(peer)) => {}
                 () = joiner.learn_of_removal(&host, &link) => {}
             }
         });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use quorate_ring::MAIN_SITE;
+use quorate_ring::ClusterVersion;
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
@@ -58,6 +58,10 @@ pub(crate) enum HandshakeError {
     Decode(#[from] DecodeError),
     #[error("{0}")]
     Disagree(#[from] HelloError),
+    #[error(
+        "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node"
+    )]
+    OlderRelease(String, ClusterVersion),
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer refused the connection: {0}")]
@@ -83,6 +87,11 @@ impl Frames {
     /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
     pub(crate) const fn allow_peer_frame_size(&mut self) {
         self.reader.allow_answers();
+    }
+
+    /// Accepts restore requests of the same size.
+    pub(crate) const fn allow_restore_frame_size(&mut self) {
+        self.reader.allow_restores();
     }
 
     /// Waits for data and appends every complete frame. Returns false at the end of the stream.
@@ -171,13 +180,14 @@ impl Frames {
         send: &mut SendStream,
         hello: &Hello,
         cluster: u128,
-    ) -> Result<(), HandshakeError> {
+    ) -> Result<HelloReply, HandshakeError> {
         write_frame(send, kind::HELLO, hello).await?;
         let frame = self.receive_one().await?;
         match frame.kind {
             kind::HELLO_REPLY => {
-                decode_body::<HelloReply>(&frame.body)?.check(cluster)?;
-                Ok(())
+                let reply: HelloReply = decode_body(&frame.body)?;
+                reply.check(cluster)?;
+                Ok(reply)
             }
             kind::ERROR => {
                 let error: ErrorBody = decode_body(&frame.body)?;
@@ -187,32 +197,39 @@ impl Frames {
         }
     }
 
-    /// Answers the hello of the connecting side, and returns that hello. If the two sides are
-    /// incompatible, tells the other side why.
+    /// Answers the hello of the connecting side with `reply`, and returns that hello. If the two sides are
+    /// incompatible, tells the other side why. The other side must support the cluster version `oldest`.
     pub(crate) async fn receive_hello(
         &mut self,
         send: &mut SendStream,
         cluster: u128,
-        name: &str,
-        site: &str,
-        ring_epoch: u64,
+        mut reply: HelloReply,
+        oldest: ClusterVersion,
     ) -> Result<Hello, HandshakeError> {
         let frame = self.receive_one().await?;
         if frame.kind != kind::HELLO {
             return Err(HandshakeError::NoHello);
         }
         let hello: Hello = decode_body(&frame.body)?;
-        match hello.agree(cluster) {
+        let agreed = match hello.agree(cluster) {
+            Ok(proto) if proto < oldest.get() => {
+                tracing::warn!(
+                    node = hello.name,
+                    "rejected a node of an older release; upgrade it"
+                );
+                Err(HandshakeError::OlderRelease(hello.name.clone(), oldest))
+            }
+            agreed => agreed.map_err(HandshakeError::from),
+        };
+        match agreed {
             Ok(proto) => {
-                let mut reply = HelloReply::new(proto, cluster, name, ring_epoch);
-                if site != MAIN_SITE {
-                    site.clone_into(&mut reply.site);
-                }
+                reply.proto = proto;
+                reply.process = reply.process.filter(|_| hello.peer.is_some());
                 write_frame(send, kind::HELLO_REPLY, &reply).await?;
                 Ok(hello)
             }
             Err(error) => {
-                let text = format!("node {name} refused the connection: {error}");
+                let text = format!("node {} refused the connection: {error}", reply.node);
                 let body = ErrorBody::new(ErrorCode::Denied, text);
                 let mut out = BytesMut::new();
                 if Response::Error(body).append_to(&mut out, frame.id).is_ok() {
@@ -221,7 +238,7 @@ impl Frames {
                 // Wait until the peer has read the error. Closing the connection earlier would discard it.
                 let _ = send.finish();
                 let _ = send.stopped().await;
-                Err(error.into())
+                Err(error)
             }
         }
     }

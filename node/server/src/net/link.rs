@@ -12,6 +12,7 @@
 //! out again, and keep it overloaded for good.
 
 use std::{
+    net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -23,13 +24,13 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, close, connect},
+    transport::{ConnectFailure, Resolver, close, connect, rejection},
 };
 use quorate_core::message::{Class, Message, batch, wire};
-use quorate_ring::Member;
-use quorate_wire::Hello;
+use quorate_ring::{ClusterVersion, Member};
+use quorate_wire::{Hello, PeerHello};
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, watch},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -70,7 +71,9 @@ pub(crate) struct Link {
     name: String,
     address: String,
     config: Mutex<quinn::ClientConfig>,
-    hello: Hello,
+    hello: Mutex<Hello>,
+    /// The newest cluster version that the peer supported when it last connected to this node.
+    peer_version: Mutex<Option<ClusterVersion>>,
     cluster: u128,
     control: SendQueue,
     data: SendQueue,
@@ -80,6 +83,8 @@ pub(crate) struct Link {
     published: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
+    /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
+    seen_at: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
     failure: Mutex<Option<(Instant, String)>>,
     /// True if there was a message to send since the link has last looked.
@@ -91,6 +96,8 @@ pub(crate) struct Link {
     swept: Notify,
     /// Notified when the peer says that this node was removed from the ring.
     removed: Notify,
+    /// Gets the reason whenever the peer refuses this process as a clone.
+    duplicate: watch::Sender<String>,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
@@ -108,8 +115,6 @@ enum DialError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Credential(#[from] BadCredential),
-    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    Silent,
 }
 
 impl Link {
@@ -125,7 +130,8 @@ impl Link {
             name,
             address,
             config: Mutex::new(config),
-            hello,
+            hello: Mutex::new(hello),
+            peer_version: Mutex::default(),
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
             data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_PARTS)),
@@ -133,12 +139,14 @@ impl Link {
             published: SendQueue::new(buffers.relay.sub_pool(SEND_QUEUE_PARTS)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
+            seen_at: Mutex::new(None),
             failure: Mutex::new(None),
             is_used: AtomicBool::new(false),
             used: Notify::new(),
             back: Notify::new(),
             swept: Notify::new(),
             removed: Notify::new(),
+            duplicate: watch::Sender::default(),
             replaced: CancellationToken::new(),
         };
         link.send_queues().into_iter().for_each(SendQueue::open);
@@ -352,7 +360,9 @@ impl Link {
     }
 
     /// Tries a failed link again at once, because the peer has just connected to this node.
-    pub(crate) fn reconnect_now(&self) {
+    pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
+        from.set_ip(from.ip().to_canonical());
+        *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_used();
         }
@@ -370,6 +380,7 @@ impl Link {
         &self,
         endpoint: Endpoint,
         redials: &Semaphore,
+        introduce: impl Fn(&str) -> PeerHello,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) {
         let mut backoff = BACKOFF_FIRST;
@@ -386,15 +397,14 @@ impl Link {
                 else => None,
             };
             let began = Instant::now();
-            let dialled = self
-                .dial(&endpoint)
-                .await
-                .and_then(|(connection, control)| {
+            let dialled = self.dial(&endpoint, introduce(&self.name)).await.and_then(
+                |(connection, control)| {
                     let peer = Arc::new(User::of_connection(&connection)?);
                     *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
                     check(&peer)?;
                     Ok((connection, control, peer))
-                });
+                },
+            );
             drop(turn);
             has_timed_out = dialled.is_err() && QUEUE_TIMEOUT <= began.elapsed();
             match dialled {
@@ -442,16 +452,44 @@ impl Link {
         }
     }
 
+    /// Makes future handshakes fail unless the peer supports this cluster version.
+    pub(crate) fn require_version(&self, version: ClusterVersion) {
+        self.hello
+            .lock()
+            .expect("a panic ends the process")
+            .proto_min = version.get();
+    }
+
+    pub(crate) fn set_peer_version(&self, version: ClusterVersion) {
+        *self.peer_version.lock().expect("a panic ends the process") = Some(version);
+    }
+
+    /// True if the peer is known to support the cluster version of this release, and is not unreachable.
+    pub(crate) fn is_peer_upgraded(&self) -> bool {
+        let version = *self.peer_version.lock().expect("a panic ends the process");
+        version >= Some(ClusterVersion::NEWEST) && self.last_connect_error().is_none()
+    }
+
     async fn dial(
         &self,
         endpoint: &Endpoint,
+        peer: PeerHello,
     ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+        // While DNS is down, this is the only way to find a peer that is new or has moved.
+        let seen_at = *self.seen_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(seen_at) = seen_at.filter(|_| self.last_connect_error().is_some()) {
+            Resolver::system().suggest(&self.address, seen_at);
+        }
+        let mut opened = None;
         let dialled = async {
             let connection = connect(endpoint, &self.config(), &self.address).await?;
+            opened = Some(connection.clone());
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = Frames::new(recv);
+            let mut hello = self.hello.lock().expect("a panic ends the process").clone();
+            hello.peer = Some(peer);
             frames
-                .send_hello(&mut send, &self.hello, self.cluster)
+                .send_hello(&mut send, &hello, self.cluster)
                 .await
                 .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))
@@ -464,11 +502,13 @@ impl Link {
             }
             sleep(HANDSHAKE_TIMEOUT.saturating_sub(QUEUE_TIMEOUT)).await;
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             dialled = dialled => dialled,
-            () = silence => Err(DialError::Silent),
-        }
+            () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
+        };
+        let rejection = opened.as_ref().and_then(rejection);
+        rejection.map_or(result, |why| Err(why.into()))
     }
 
     /// Sends the link's buffered messages to the peer until the connection ends. Returns why it has failed,
@@ -485,6 +525,7 @@ impl Link {
             (open().await, open().await, open().await)
         else {
             self.check_close_code(&connection);
+            self.check_for_duplicate(&connection);
             return Some("no streams".to_owned());
         };
         // Control messages go first, and published ones last. Priorities are strict, so requests and
@@ -520,6 +561,7 @@ impl Link {
             () = self.until_idle() => None,
         };
         self.set_connection(None);
+        self.check_for_duplicate(&connection);
         self.check_close_code(&connection);
         connection.close(
             quic_close_code(close::REPLACED),
@@ -534,6 +576,29 @@ impl Link {
         {
             self.removed.notify_one();
         }
+    }
+
+    /// Call this only if the peer's certificate is accepted, because a refusal as a clone stops this node.
+    fn check_for_duplicate(&self, connection: &Connection) {
+        if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
+            && closed.error_code == quic_close_code(close::DUPLICATE)
+        {
+            let reason = String::from_utf8_lossy(&closed.reason);
+            self.duplicate
+                .send_replace(format!("{} reports that {reason}", self.name));
+        }
+    }
+
+    /// Waits until the peer next refuses this process as a clone, and returns its reason.
+    pub(crate) async fn until_told_duplicate(&self) -> String {
+        // This cannot fail, because the link owns the sender.
+        let _ = self.duplicate.subscribe().changed().await;
+        self.duplicate.borrow().clone()
+    }
+
+    /// The `HOST:PORT` that this link dials.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
     }
 
     /// Waits until the peer says that this node was removed from the ring. Returns the peer's address.

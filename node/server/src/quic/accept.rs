@@ -5,7 +5,7 @@
 //! pass, the number of connections and handshakes and their duration are bounded. The node decides what
 //! a client may do, from the [`Principal`] made here.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
@@ -14,12 +14,13 @@ use quorate_client::{
     transport::{self, close},
 };
 use quorate_core::message::Principal;
-use quorate_ring::NodeId;
-use quorate_wire::{FrameReader, Hello, Limit};
+use quorate_ring::{ClusterVersion, MAIN_SITE, NodeId};
+use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    incumbents::Incumbents,
     intake::{Intake, set_receive_window},
     join,
 };
@@ -74,6 +75,7 @@ pub(crate) fn server_config(
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
     pub(crate) me: NodeId,
+    pub(crate) incumbents: Arc<Incumbents>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
@@ -87,6 +89,10 @@ enum AcceptError {
     Tls(#[from] TlsError),
     #[error("node {0:?} is not a member, and no admin has staged its join")]
     NotAMember(String),
+    #[error("the peer belongs to an earlier cluster with the same certificates")]
+    EarlierCluster,
+    #[error("{0} is already running at {1}")]
+    Duplicate(String, SocketAddr),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
@@ -234,14 +240,20 @@ impl QuicAcceptor {
     async fn accept_hello(
         &self,
         connection: &Connection,
+        oldest: ClusterVersion,
     ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
         let host = &self.host;
         let greeted = async {
             let (mut send, recv) = connection.accept_bi().await?;
             let mut frames = Frames::new(recv);
-            let epoch = host.ring_epoch();
+            let mut reply =
+                HelloReply::new(oldest.get(), host.cluster, &host.name, host.ring_epoch());
+            reply.process = Some(host.process.id);
+            if host.site != MAIN_SITE {
+                reply.site.clone_from(&host.site);
+            }
             let hello = frames
-                .receive_hello(&mut send, host.cluster, &host.name, &host.site, epoch)
+                .receive_hello(&mut send, host.cluster, reply, oldest)
                 .await?;
             Ok((hello, (send, frames)))
         };
@@ -264,11 +276,19 @@ impl QuicAcceptor {
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&user.principal.name);
-        let (hello, (send, control)) = self.accept_hello(connection).await?;
+        let (hello, (send, control)) = self
+            .accept_hello(connection, self.host.config().version)
+            .await?;
         if hello.joins {
             let answer = join::on_join_request(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
+        }
+        let name = &user.principal.name;
+        let peer = hello.peer.as_ref();
+        if peer.is_some_and(|peer| self.host.detect_second_cluster(name, peer)) {
+            self.refuse_peer(connection, id);
+            return Err(AcceptError::EarlierCluster);
         }
         let link = self.host.link_to(id);
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
@@ -280,11 +300,33 @@ impl QuicAcceptor {
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
+        let admit = self
+            .incumbents
+            .admit(&self.host, name, link.address(), connection, peer);
+        if let Err(address) = Box::pin(admit).await {
+            let refusal = AcceptError::Duplicate(name.clone(), address);
+            connection.close(
+                quic_close_code(close::DUPLICATE),
+                refusal.to_string().as_bytes(),
+            );
+            return Err(refusal);
+        }
+        // Another member may have stopped a clone meanwhile, whose messages are still in the buffers.
+        if connection.close_reason().is_some() {
+            return Ok(());
+        }
         // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
-        link.reconnect_now();
+        let supported = ClusterVersion::new(hello.proto_max);
+        // The admission may have replaced the link with one to a new address.
+        let link = self.host.link_to(id).unwrap_or(link);
+        link.set_peer_version(supported);
+        // The peer may have connected just before the cluster version rose. Its heartbeats prompt the check.
+        let is_outdated =
+            || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
+        link.reconnect_now(connection.remote_address());
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
         set_receive_window(connection, self.host.buffers.budget.peer_window(peers));
@@ -299,6 +341,10 @@ impl QuicAcceptor {
                     break;
                 }
                 datagram = connection.read_datagram() => match datagram {
+                    Ok(_) if is_outdated() => {
+                        connection.close(quic_close_code(close::HELLO), b"the cluster version has risen");
+                        break;
+                    }
                     Ok(datagram) => self.on_datagram(id, datagram),
                     Err(_) => break,
                 },
@@ -308,6 +354,7 @@ impl QuicAcceptor {
                 },
             }
         }
+        self.incumbents.on_closed(id, connection);
         Ok(())
     }
 
@@ -360,7 +407,7 @@ impl QuicAcceptor {
                 self.host.metrics.count_refused(Limit::Connections);
                 connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
             })?;
-        let (_, (send, frames)) = self.accept_hello(connection).await?;
+        let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -371,7 +418,16 @@ impl QuicAcceptor {
             .sub_pool(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
-            self.spawn_client_stream(connection, &principal, &pool, &arriving, send, frames)
+            let mut queue = SendQueue::new(pool.clone());
+            queue.protocol = queue.protocol.min(hello.proto_max);
+            self.spawn_client_stream(
+                connection,
+                &principal,
+                Arc::new(queue),
+                &arriving,
+                send,
+                frames,
+            )
         };
         let send_queue = spawn(send, frames);
         self.host.clients.add(&send_queue);
@@ -399,12 +455,11 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         principal: &Arc<Principal>,
-        pool: &Arc<BytePool>,
+        send_queue: Arc<SendQueue>,
         arriving: &Arc<BytePool>,
         mut send: quinn::SendStream,
         requests: Frames,
     ) -> Arc<SendQueue> {
-        let send_queue = Arc::new(SendQueue::new(pool.clone()));
         send_queue.open();
         let writer = send_queue.clone();
         let gone = connection.clone();

@@ -102,7 +102,7 @@ impl World {
         };
         let asked = (node, *id, *owner);
         let first = self.asked.fallbacks_answered.insert(asked);
-        // A coordinator restarts its writes in a new epoch, and then forgets which replicas reported overload.
+        // A coordinator restarts its writes in a new epoch, and forgets which replicas reported overload.
         let began = self.now.saturating_sub(self.workload.client_timeout());
         let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);
         let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);

@@ -48,7 +48,7 @@ impl World {
                 if vector.as_ref().is_some_and(covers) || self.covers(node, index) {
                     continue;
                 }
-                // A new owner pulls from all old ones, so a damaged source matters only if it had the only copy.
+                // All old owners are sources, so a damaged one matters only if it had the only copy.
                 let lost =
                     |node: usize, since| self.excuses_copy(moved::PROMISE, node, op.key, since);
                 if let Some(other) = before.iter().find(|other| self.covers(**other, index))

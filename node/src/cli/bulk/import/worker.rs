@@ -13,15 +13,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
-use quorate_wire::{BucketInfo, ErrorCode, Mode, Name};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{count::count_in, lines::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
-        checkpoint::Checkpoint,
-        record::{BulkRecord, ConflictPolicy, CounterExpiry, RecordResult, RecordWriter},
+        record::{BulkRecord, CounterExpiry, Purpose, RecordResult, RecordWriter},
         retry::Attempts,
         tally::BulkTally,
     },
@@ -45,7 +44,7 @@ pub(super) struct QueuedLine {
 enum FirstWrite {
     /// The write is acknowledged.
     Yes,
-    /// An earlier import has applied this line, and its value has been replaced since.
+    /// An earlier import has applied this line, and its key has changed since.
     Before,
     /// The key already has another value, so the line must read the key and replace that value.
     Taken,
@@ -68,6 +67,7 @@ pub(super) struct ImportWorker {
     client: Client,
     bucket: String,
     mode: Mode,
+    has_ttl: bool,
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
     /// if the bucket has a time to live.
     scope: Vec<u8>,
@@ -79,7 +79,6 @@ pub(super) struct ImportWorker {
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
     batchers: Batchers,
-    pub(super) checkpoint: Checkpoint,
     postponed_room: Semaphore,
 }
 
@@ -91,7 +90,6 @@ impl ImportWorker {
         key_fields: Vec<String>,
         retry_for: Option<Duration>,
         tally: Arc<BulkTally>,
-        checkpoint: Checkpoint,
     ) -> Self {
         let batchers = Batchers::start(bucket);
         let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
@@ -99,7 +97,12 @@ impl ImportWorker {
             client: client.clone(),
             batchers: batchers.clone(),
             bucket: bucket.clone(),
-            policy: ConflictPolicy::Replace,
+            purpose: if source == LineSource::Export {
+                Purpose::ImportExport
+            } else {
+                Purpose::Import
+            },
+            reads_first: false.into(),
             began: None,
             dry_run: false,
             retry_for,
@@ -114,12 +117,12 @@ impl ImportWorker {
             scope,
             bucket: bucket.name.clone(),
             mode: bucket.mode,
+            has_ttl: bucket.ttl_ms > 0,
             apply,
             key_fields,
             retry_for,
             tally,
             batchers,
-            checkpoint,
             postponed_room: Semaphore::new(POSTPONED_KIB),
         }
     }
@@ -147,6 +150,7 @@ impl ImportWorker {
                 continue;
             }
             let result = match written {
+                Ok(FirstWrite::Yes) if self.mode == Mode::Counter => self.check_count(&line).await,
                 Ok(FirstWrite::Yes) => Ok(()),
                 Ok(FirstWrite::Before | FirstWrite::Taken) => self.replace(&line).await,
                 Err(failure) => Err(failure),
@@ -166,10 +170,7 @@ impl ImportWorker {
     /// Counts an input line as imported or failed.
     fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
-            Ok(()) => {
-                self.tally.done(1);
-                self.checkpoint.written(line.number);
-            }
+            Ok(()) => self.tally.done(1),
             Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
@@ -178,7 +179,6 @@ impl ImportWorker {
                     failure.message = format!("key {}: {failure}", show_name(&line.key));
                 }
                 self.tally.failed(line.number, &failure);
-                self.checkpoint.left_out(line.number, &failure);
             }
         }
         Ok(())
@@ -231,6 +231,37 @@ impl ImportWorker {
             .await
     }
 
+    /// Fails if a counter is a multiple of its line's count. Setting a counter takes a delete and an
+    /// increment, so the counts of concurrent imports on different machines add up.
+    async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
+        let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
+        let wanted = match &line.siblings[..] {
+            // A line that has expired was not written.
+            [only] if !only.has_expired(tools::time_ms(&self.client)) => parse(&only.value),
+            _ => count_in(&line.value, &self.key_fields)
+                .ok()
+                .and_then(|text| parse(&text)),
+        };
+        let got = self
+            .get(line, &mut Attempts::new(&self.tally, self.retry_for))
+            .await?;
+        let found = got
+            .siblings
+            .first()
+            .and_then(|live| parse(live.value.as_ref()?));
+        if let Some((found, wanted)) = found.zip(wanted)
+            && found.checked_rem(wanted) == Some(0)
+            && found / wanted > 1
+        {
+            let message = format!(
+                "the counter was set to {wanted} but is now {found}; if another import is running, \
+                 repeat this one afterwards"
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message));
+        }
+        Ok(())
+    }
+
     fn put(&self, line: &ImportLine) -> Put {
         self.client
             .put(self.bucket.as_str(), &line.key.key, line.value.clone())
@@ -257,10 +288,10 @@ impl ImportWorker {
             let put = self.put(line);
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
-                    let ours = written
-                        .siblings
-                        .iter()
-                        .any(|s| s.op_id == op.as_bytes()[..]);
+                    // Since an earlier import, a client may have added a sibling or an expiry time.
+                    let ours = matches!(&written.siblings[..], [only]
+                        if only.op_id == op.as_bytes()[..]
+                            && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
                         FirstWrite::Yes
                     } else {
@@ -285,7 +316,14 @@ impl ImportWorker {
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
         let mut seen = self.read(line, &mut attempts).await?;
         loop {
-            let op = operation(&self.scope, line, seen.as_ref());
+            // Each write changes the context, so no random seed is needed to renew a TTL. Without that seed,
+            // two imports that replace the same versions make one write instead of two siblings.
+            let scope = if seen.is_some() {
+                self.bucket.as_bytes()
+            } else {
+                &self.scope
+            };
+            let op = operation(scope, line, seen.as_ref());
             let put = self.put(line);
             match self.batchers.puts.send(put.context(&seen).op_id(op)).await {
                 Ok(_) => return Ok(()),
@@ -310,10 +348,22 @@ impl ImportWorker {
         line: &ImportLine,
         attempts: &mut Attempts<'_>,
     ) -> Result<Option<Context>, Failure> {
+        Ok(self
+            .get(line, attempts)
+            .await?
+            .context
+            .map(Context::from_bytes))
+    }
+
+    async fn get(
+        &self,
+        line: &ImportLine,
+        attempts: &mut Attempts<'_>,
+    ) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.as_str(), &line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
-                Ok(got) => return Ok(got.context.map(Context::from_bytes)),
+                Ok(got) => return Ok(got),
                 Err(failure) => attempts.again(failure).await?,
             }
         }

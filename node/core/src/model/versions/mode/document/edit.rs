@@ -13,7 +13,7 @@ use crate::model::{
     versions::version_vector::VersionVector,
 };
 
-/// A document that merges have made too large can be put back, or restored, with up to this many fields.
+/// A document that merges have made too large can be put back with up to this many fields.
 pub(super) const OUTGROWN_FIELDS_MAX: usize = OUTGROWN_FACTOR as usize * FIELDS_MAX;
 
 /// What a request does to a document.
@@ -225,7 +225,6 @@ impl Editor<'_> {
         hides.retain(|tag| entries.iter().any(|entry| entry.source.tag == *tag));
         hides.sort_unstable();
         hides.dedup();
-        let at = entries.partition_point(|entry| entry.source.dot < self.source.dot);
         let entry = Entry {
             source: self.source,
             content,
@@ -233,7 +232,7 @@ impl Editor<'_> {
             is_reserve: false,
             hides: hides.into(),
         };
-        entries.insert(at, entry);
+        field.insert(entry);
     }
 }
 
