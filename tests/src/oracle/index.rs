@@ -107,8 +107,10 @@ impl World {
     /// Returns the entries that nodes have and their records do not need, each with its node.
     pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
         let id = self.index_id();
-        let is_of_a_document = |entry: &Bytes| {
-            index::record_of(entry).is_some_and(|key| Some(key.bucket) == self.layout.documents)
+        let is_of_other_index = |entry: &Bytes| {
+            index::record_of(entry).is_some_and(|key| {
+                Some(key.bucket) == self.layout.documents || self.swaps.oracle.retains(key.bucket.0)
+            })
         };
         let mut surplus = Vec::new();
         for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
@@ -118,7 +120,7 @@ impl World {
             let stored = self.processes[node].disk.keys(Table::Index).into_iter();
             surplus.extend(
                 stored
-                    .filter(|entry| !needed.contains(entry) && !is_of_a_document(entry))
+                    .filter(|entry| !needed.contains(entry) && !is_of_other_index(entry))
                     .map(|entry| (node, entry)),
             );
         }

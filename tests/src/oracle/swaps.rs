@@ -77,6 +77,13 @@ impl Swaps {
         Some(&self.by_epoch.last_key_value()?.1.info)
     }
 
+    /// True if the bucket serves or retains the contents with this id.
+    pub(super) fn retains(&self, id: u64) -> bool {
+        let is_it = |kept: &KeptContents| kept.contents == contents_name(BUCKET, id);
+        let newest = self.by_epoch.values().next_back();
+        newest.is_some_and(|bucket| bucket.id.0 == id || bucket.info.kept().iter().any(is_it))
+    }
+
     pub(crate) fn has_counters(&self) -> bool {
         self.bucket().is_some_and(|info| info.mode == Mode::Counter)
     }
