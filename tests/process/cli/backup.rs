@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write as _, path::Path, process::Stdio};
 
-use quorate_harness::{Dev, output::export, wait_until, words};
+use quorate_harness::{Dev, output::export, spawn, wait_until, words};
 use serde_json::json;
 
 /// Backups carry data across changes of the nodes' formats, so every release must restore this
@@ -308,4 +308,86 @@ fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
     new.ok(&words("access grant shop"));
     assert_eq!(rules_after("--timeout=60s")["grants"], json!({}));
     assert_eq!(rules_after("--grants")["grants"], rules["grants"]);
+}
+
+#[test]
+fn a_base_backup_supplies_revocations_but_no_outdated_values() {
+    let [old, new] = [1, 1].map(Dev::of);
+    for line in [
+        "put default k old",
+        "access revoke thief",
+        "access grant shop --read default",
+        "backup base",
+        "put default k new",
+        "backup next --since base",
+    ] {
+        old.ok(&words(line));
+    }
+    let next = old.dir.path().join("next");
+    let mut manifest = old.ok(&words("backup show next")).json;
+    manifest["access"] = json!(null);
+    fs::write(next.join("backup.json"), manifest.to_string()).unwrap();
+    for file in ["default.1.jsonl.gz", "default.1.keys.gz"] {
+        fs::remove_file(next.join(file)).unwrap();
+    }
+    let restored = new.run(&["restore", next.to_str().unwrap()]);
+    assert_eq!(restored.json["damaged"][0]["key"], "k");
+    assert!(export(&new, "default").is_empty());
+    let rules = new.ok(&words("access list")).json;
+    assert_eq!(rules["revoked_users"], json!(["thief"]));
+    assert_eq!(rules["grants"], json!({}));
+}
+
+#[test]
+fn a_killed_restore_finishes_its_grants_but_never_opens_other_data() {
+    let [old, new] = [1, 1].map(Dev::of);
+    for user in 0..20 {
+        old.ok(&words(&format!("access grant u{user} --read *")));
+    }
+    old.ok(&words("backup b"));
+    // With the same cluster id, the new cluster looks as if it had been founded again.
+    new.ok(&words("backup b"));
+    let mut manifest = old.ok(&words("backup show b")).json;
+    manifest["cluster"] = new.ok(&words("backup show b")).json["cluster"].take();
+    let backup = old.dir.path().join("b");
+    fs::write(backup.join("backup.json"), manifest.to_string()).unwrap();
+    let restore = ["restore", backup.to_str().unwrap()];
+    let grants = || {
+        new.ok(&words("access list")).json["grants"]
+            .as_object()
+            .unwrap()
+            .len()
+    };
+    new.ok(&words("bucket create secrets"));
+    new.ok(&words("put secrets k v"));
+    new.ok(&restore);
+    assert_eq!(grants(), 0);
+
+    new.ok(&words("bucket drop secrets --yes"));
+    let mut killed = spawn(&mut new.command(&restore));
+    wait_until("a grant is restored", || grants() > 0);
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    new.ok(&restore);
+    assert_eq!(grants(), 20);
+    new.ok(&words("access grant u9"));
+    new.ok(&restore);
+    assert_eq!(grants(), 19);
+}
+
+#[test]
+fn a_strong_key_is_restored_without_a_change_of_its_bucket() {
+    let dev = Dev::shared();
+    dev.ok(&words("bucket create fenced --mode strong"));
+    dev.ok(&words("put fenced k good"));
+    dev.ok(&words("backup b --bucket fenced"));
+    dev.ok(&words("put fenced k bad"));
+    let version = || {
+        dev.ok(&words("get fenced k")).json["version"]
+            .as_u64()
+            .unwrap()
+    };
+    let before = version();
+    dev.ok(&words("restore b --bucket fenced --key k --replace"));
+    assert_eq!(version(), before + 1);
 }

@@ -15,6 +15,7 @@ mod count;
 mod left_out;
 mod lines;
 mod numbers;
+mod rows;
 mod snapshot;
 mod sniff;
 mod swap;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, copy_dir, wait_until, words};
+use quorate_harness::{Dev, copy_dir, output::export, spawn, wait_until, words};
 use serde_json::{Value, json};
 
 use super::directories::{data, id, put, row, value, wait_until_rebuilt};
@@ -94,24 +94,7 @@ fn what_nobody_else_knows_is_restored_with_everything() {
     dev.insist(&["put", "default", "alone", "precious", "--w", "1"]);
     dev.insist(&words(r#"patch users old {"a":2,"b":2} --w 1"#));
     dev.insist(&words(r#"patch users new {"c":3} --w 1 --ttl 1h"#));
-    let before = id(&dev, "n2");
-    dev.node("kill", 2);
-    let saved = dev.path("saved");
-    copy_dir(&data(&dev, 2), &saved);
-    // Wipe n2 before the others start, or they would receive the key from it.
-    fs::remove_dir_all(data(&dev, 2)).expect("it was there");
-    for node in [1, 3, 2] {
-        dev.node("start", node);
-    }
-    wait_until_rebuilt(&dev, "n2", &before);
-    dev.ok(&["cluster", "wait-converged"]);
-    assert_eq!(value(&dev, "alone", "3"), None);
-    let before = id(&dev, "n2");
-    dev.node("kill", 2);
-    copy_dir(&saved, &data(&dev, 2));
-    dev.node("start", 2);
-    wait_until_rebuilt(&dev, "n2", &before);
-    assert_eq!(value(&dev, "alone", "3"), None);
+    quarantine_what_only_n2_has(&dev);
     wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 3);
     let missing = ("precious".to_owned(), "missing".to_owned());
     assert_eq!(quarantined(&dev, "alone"), [missing]);
@@ -128,4 +111,56 @@ fn what_nobody_else_knows_is_restored_with_everything() {
     assert_eq!(old.json["conflicts"], json!({ "/a": [2] }));
     assert_eq!(value(&dev, "alone", "3").as_deref(), Some("precious"));
     assert_eq!(value(&dev, "known", "3").as_deref(), Some("to all"));
+}
+
+/// Quarantines the writes that n2 has accepted while the other nodes are down, such as the key `alone`.
+fn quarantine_what_only_n2_has(dev: &Dev) {
+    let before = id(dev, "n2");
+    dev.node("kill", 2);
+    let saved = dev.path("saved");
+    copy_dir(&data(dev, 2), &saved);
+    // Wipe n2 before the others start, or they would receive the key from it.
+    fs::remove_dir_all(data(dev, 2)).expect("it was there");
+    for node in [1, 3, 2] {
+        dev.node("start", node);
+    }
+    wait_until_rebuilt(dev, "n2", &before);
+    dev.ok(&["cluster", "wait-converged"]);
+    assert_eq!(value(dev, "alone", "3"), None);
+    let before = id(dev, "n2");
+    dev.node("kill", 2);
+    copy_dir(&saved, &data(dev, 2));
+    dev.node("start", 2);
+    wait_until_rebuilt(dev, "n2", &before);
+    assert_eq!(value(dev, "alone", "3"), None);
+}
+
+#[test]
+fn a_killed_salvage_is_repeated_without_duplicates_or_undoing_a_delete() {
+    let dev = Dev::start();
+    put(&dev, "known", "to all");
+    dev.wait_until_settled();
+    dev.node("kill", 1);
+    dev.node("kill", 3);
+    for key in 0..40 {
+        dev.insist(&words(&format!("put default k{key} precious --w 1")));
+    }
+    quarantine_what_only_n2_has(&dev);
+    wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 40);
+    let first = dev.ok(&words("salvage n2 --limit 1")).json;
+    let first = first["listed"][0]["key"].as_str().expect("a key");
+    let salvage = words("salvage n2 --restore --all");
+    let mut killed = spawn(&mut dev.command(&salvage));
+    wait_until("a key is restored", || value(&dev, first, "3").is_some());
+    killed.kill().expect("it is a child");
+    killed.wait().expect("it is a child");
+    dev.ok(&["delete", "default", first]);
+    dev.ok(&salvage);
+    assert_eq!(value(&dev, first, "3"), None);
+    let all = export(&dev, "default");
+    assert_eq!(
+        (all.len(), all.concat().matches("precious").count()),
+        (40, 39)
+    );
+    assert_eq!(dev.ok(&words("salvage n2")).json["records"], 0);
 }

@@ -1,13 +1,13 @@
 //! Saves grants and revocations in a backup, and restores them. A restore never removes a revocation.
 
-use std::time::Duration;
+use std::{iter, time::Duration};
 
 use quorate_client::Client;
 use quorate_wire::{AccessChange, AccessRules, ErrorCode, Subject};
 use serde::Serialize;
 
 use crate::cli::{
-    bulk::{retry::Attempts, tally::BulkTally},
+    bulk::{checkpoint::Checkpoint, retry::Attempts, tally::BulkTally},
     failure::Failure,
     terminal::output::note,
 };
@@ -20,8 +20,6 @@ const RETRY_FOR: Duration = Duration::from_mins(1);
 pub(super) enum AccessScope {
     Nothing,
     Revocations,
-    /// The revocations, and the grants unless the cluster has grants of its own.
-    NewCluster,
     Everything,
 }
 
@@ -30,6 +28,9 @@ pub(super) enum AccessScope {
 pub(super) struct AccessPlan {
     changes: Vec<AccessChange>,
     pub(super) warnings: Vec<String>,
+    /// Tells grants that a restore has not reached yet from grants that an operator has removed since.
+    #[serde(skip)]
+    pub(super) checkpoint: Checkpoint,
 }
 
 /// Returns the cluster's rules, or `None` after a warning if this user may not read them.
@@ -64,6 +65,15 @@ pub(super) fn revoked(rules: &AccessRules) -> impl Iterator<Item = Subject> {
     )
 }
 
+/// True if a grant names the bucket or has a wildcard.
+pub(super) fn may_cover(rules: &AccessRules, bucket: &str) -> bool {
+    rules
+        .grants
+        .values()
+        .flat_map(|grant| grant.read.iter().chain(&grant.write))
+        .any(|pattern| pattern == bucket || pattern.ends_with('*'))
+}
+
 impl AccessPlan {
     /// Compares the rules in a backup with those of the cluster. Revocations come first.
     pub(super) fn new(saved: &AccessRules, current: &AccessRules, scope: AccessScope) -> Self {
@@ -87,10 +97,8 @@ impl AccessPlan {
         let grants = saved.grants.iter().filter(|(user, grant)| {
             !current.revoked_users.contains(*user) && current.grants.get(*user) != Some(grant)
         });
-        let sets_grants = scope == AccessScope::Everything
-            || scope == AccessScope::NewCluster && current.grants.is_empty();
         for (user, grant) in grants {
-            if sets_grants {
+            if scope == AccessScope::Everything {
                 plan.changes.push(AccessChange::Grant {
                     user: user.clone(),
                     grant: grant.clone(),
@@ -128,6 +136,7 @@ impl AccessPlan {
                 }
             };
         }
+        Checkpoint::finish(iter::once(&self.checkpoint));
         if !unconfirmed.is_empty() {
             self.warnings.push(format!(
                 "the restored access rules are not confirmed by {}",

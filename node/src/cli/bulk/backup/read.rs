@@ -7,7 +7,7 @@ use std::{
     cell::RefCell,
     collections::{BTreeSet, HashMap},
     io::{self, BufRead as _, BufReader, Cursor, Read},
-    iter::{self, Peekable},
+    iter,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -29,6 +29,7 @@ use super::{
 use crate::cli::{
     bulk::record::{self, BulkRecord, Outline, RECORD_LINE_BYTES_MAX},
     failure::Failure,
+    terminal::output::note,
 };
 
 /// The special hash value that marks a key as deleted in a backup's index file.
@@ -190,9 +191,9 @@ impl BackupChain {
                 .filter_map(move |pair| index_file(folder, pair))
                 .flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
-            keys.map(move |(key, known)| (manifest.position(bucket, key), known))
+            keys.map(move |(key, known)| Some((manifest.position(bucket, key), known)))
         });
-        newest(layers.collect())
+        newest(layers.collect(), |known| known)
     }
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
@@ -218,7 +219,8 @@ impl BackupChain {
             let records = files
                 .iter()
                 .flat_map(move |pair| read(folder, pair, damage));
-            records.map(move |(key, found)| (manifest.position(bucket, key), found))
+            records
+                .map(move |entry| entry.map(|(key, found)| (manifest.position(bucket, key), found)))
         });
         // A base backup may have outdated values of the keys that the cluster could not read.
         let unreadable = self
@@ -227,7 +229,8 @@ impl BackupChain {
             .into_iter()
             .flat_map(|part| &part.unreadable);
         let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_name(key)).collect();
-        newest(layers.collect()).filter(move |((_, key), _)| !unreadable.contains(key))
+        newest(layers.collect(), |_| StoredRecord::Damaged)
+            .filter(move |((_, key), _)| !unreadable.contains(key))
     }
 }
 
@@ -255,19 +258,38 @@ pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Resul
 }
 
 /// Merges the sorted entries of several backups, given newest first. For each key, the newest entry wins.
+///
+/// `None` is a gap: entries whose keys are unknown. An older entry that falls into a gap may be outdated, and
+/// is passed through `doubt`.
 fn newest<T>(
-    layers: Vec<impl Iterator<Item = (KeyPosition, T)>>,
+    layers: Vec<impl Iterator<Item = Option<(KeyPosition, T)>>>,
+    doubt: fn(T) -> T,
 ) -> impl Iterator<Item = (KeyPosition, T)> {
-    let mut layers: Vec<Peekable<_>> = layers.into_iter().map(Iterator::peekable).collect();
+    let mut layers: Vec<_> = layers
+        .into_iter()
+        .map(|layer| (layer.peekable(), false))
+        .collect();
     iter::from_fn(move || {
-        let heads = layers.iter_mut().filter_map(Peekable::peek);
-        let first = heads.map(|(position, _)| position).min()?.clone();
-        let mut here = layers
+        for (layer, is_in_gap) in &mut layers {
+            while layer.next_if(Option::is_none).is_some() {
+                *is_in_gap = true;
+            }
+        }
+        let heads = layers
             .iter_mut()
-            .filter_map(|layer| layer.next_if(|(position, _)| *position == first));
-        let found = here.next();
-        here.for_each(drop);
-        found
+            .filter_map(|(layer, _)| layer.peek()?.as_ref());
+        let first = heads.map(|(position, _)| position).min()?.clone();
+        let mut found = None;
+        let mut is_doubtful = false;
+        for (layer, is_in_gap) in &mut layers {
+            let here = layer.next_if(|head| head.as_ref().is_some_and(|(at, _)| *at == first));
+            if let Some((_, entry)) = here.flatten() {
+                *is_in_gap = false;
+                found.get_or_insert_with(|| if is_doubtful { doubt(entry) } else { entry });
+            }
+            is_doubtful |= *is_in_gap;
+        }
+        Some((first, found?))
     })
 }
 
@@ -327,13 +349,16 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
 }
 
 /// Reads a file of records. If the file is damaged, reads each block separately, and checks its
-/// records against the index. `damage` is complete when the iterator has ended.
+/// records against the index. `damage` is complete when the iterator has ended. `None` stands for lost
+/// records whose keys are unknown.
 fn read<'a>(
     folder: &Folder,
     pair: &FilePair,
     damage: &'a RefCell<BackupDamage>,
-) -> Box<dyn Iterator<Item = (Name, StoredRecord)> + 'a> {
-    let data = record_file(folder, pair).unwrap_or_default();
+) -> Box<dyn Iterator<Item = Option<(Name, StoredRecord)>> + 'a> {
+    let data = record_file(folder, pair)
+        .inspect_err(|failure| note(&format!("warning: {failure}")))
+        .unwrap_or_default();
     let is_whole = has_hash(&data, &pair.blake3);
     if !is_whole {
         damage
@@ -343,33 +368,33 @@ fn read<'a>(
     }
     match intact_index(folder, pair) {
         Some(index) if !is_whole => {
-            return Box::new(blocks(index).flat_map(move |block| salvage(&data, block)));
+            return Box::new(
+                blocks(index)
+                    .flat_map(move |block| salvage(&data, block))
+                    .map(Some),
+            );
         }
         Some(index) => {
             let mut records = records_in(data);
             let keys = blocks(index).flat_map(|(_, keys)| keys);
             return Box::new(keys.map(move |(key, _)| {
                 let record = records.next().flatten().filter(|record| record.key == key);
-                (
+                Some((
                     key,
                     record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
-                )
+                ))
             }));
         }
         None => damage.borrow_mut().files.push(folder.at(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
     damage.borrow_mut().unnamed += pair.records;
-    let records = records_in(intact_blocks(&data));
-    Box::new(
-        (0..pair.records)
-            .zip(records)
-            .filter_map(move |(_, record)| {
-                let record = record.filter(|record| fits(&record.key))?;
-                damage.borrow_mut().unnamed -= 1;
-                Some((record.key.clone(), StoredRecord::Intact(record)))
-            }),
-    )
+    let records = records_in(intact_blocks(&data)).chain([None]);
+    Box::new((0..pair.records).zip(records).map(move |(_, record)| {
+        let record = record.filter(|record| fits(&record.key))?;
+        damage.borrow_mut().unnamed -= 1;
+        Some((record.key.clone(), StoredRecord::Intact(record)))
+    }))
 }
 
 /// Returns the record in each line of a compressed file, or `None` for an invalid line.
@@ -454,7 +479,21 @@ fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_ring::Token;
+
     use super::*;
+
+    #[test]
+    fn a_gap_hides_only_the_older_entries_between_its_neighbours() {
+        let layers = [("b?d", '2'), ("c?", '1'), ("abcde", '0')].map(|(keys, age)| {
+            keys.bytes().map(move |key| {
+                let position = ((Token::of(0, "b", b"k"), usize::from(key)), Name::from("k"));
+                (key != b'?').then_some((position, age))
+            })
+        });
+        let merged = newest(layers.into(), |_| '?').map(|(_, age)| age);
+        assert_eq!(merged.collect::<String>(), "02?2?");
+    }
 
     #[test]
     fn a_line_that_is_too_long_costs_no_other_line() {

@@ -24,7 +24,7 @@ use self::settings::{Replicas, create, floor_above, options, raise};
 use super::{
     access::{self, AccessPlan, AccessScope},
     cluster,
-    manifest::{BucketBackup, Manifest},
+    manifest::BucketBackup,
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     selection::SelectionArgs,
     totals::{BackupTotals, NAMES_MAX},
@@ -131,7 +131,7 @@ impl RestoreArgs {
         } else {
             None
         };
-        let mut access = Box::pin(self.plan_access(client, chain.newest(), retry_for)).await?;
+        let mut access = Box::pin(self.plan_access(client, &chain, retry_for)).await?;
         if !self.dry_run {
             Box::pin(check_allowed(client, retry_for)).await?;
             // Revoked credentials must never see the restored data.
@@ -191,11 +191,15 @@ impl RestoreArgs {
     async fn plan_access(
         &self,
         client: &Client,
-        manifest: &Manifest,
+        chain: &BackupChain,
         retry_for: Option<Duration>,
     ) -> Result<AccessPlan, Failure> {
         let mut plan = AccessPlan::default();
-        let Some(saved) = &manifest.access else {
+        let manifest = chain.newest();
+        // A backup that was taken without the role `admin` has no rules, but its base may.
+        let mut manifests = chain.layers.iter().map(|(_, manifest)| manifest);
+        let Some((source, saved)) = manifests.find_map(|one| Some((one, one.access.as_ref()?)))
+        else {
             plan.warnings.push(
                 "this backup holds no access rules. In a new cluster, repeat all grants and revocations \
                  before admitting clients".to_owned(),
@@ -205,14 +209,8 @@ impl RestoreArgs {
         let Some(current) = access::fetch(client, retry_for).await? else {
             return Ok(plan);
         };
-        // A cluster has no incarnation before the first change of its configuration.
-        let incarnation = |bucket: &BucketInfo| {
-            bucket
-                .version_bound
-                .map(|bound| bound.incarnation)
-                .filter(|id| *id != 0)
-        };
-        let here = incarnation(&client.admin().bucket(DEFAULT_BUCKET).await?);
+        let default = client.admin().bucket(DEFAULT_BUCKET).await?;
+        let here = incarnation(&default);
         let is_original = here.is_some()
             && manifest
                 .buckets
@@ -220,28 +218,42 @@ impl RestoreArgs {
                 .any(|part| incarnation(&part.settings) == here);
         let is_refounded = !is_original && manifest.cluster == cluster(client);
         let is_whole = self.bucket.is_empty() && self.name.is_none();
-        let mut is_new = is_whole && !is_original && !saved.grants.is_empty();
+        let input = format!("grants of {}", manifest.id);
+        let has_no_own_grants = current.grants.is_empty()
+            || current
+                .grants
+                .iter()
+                .all(|(user, grant)| saved.grants.get(user) == Some(grant))
+                && Checkpoint::is_interrupted(client, &default, &input).await;
+        // The grants in a base backup may have been removed since.
+        let has_grants = source.id == manifest.id && !saved.grants.is_empty();
+        let mut is_new = is_whole && !is_original && has_grants && has_no_own_grants;
         for BucketInfo { name, .. } in client.admin().buckets().await? {
             // An operator may have tried the successor of a lost cluster with a bucket of another name.
-            if is_new && (!is_refounded || manifest.part(&name).is_some()) {
+            if is_new
+                && (!is_refounded
+                    || manifest.part(&name).is_some()
+                    || access::may_cover(saved, &name))
+            {
                 is_new = !has_keys(client, &name).await?;
             }
         }
-        let scope = if self.grants {
+        let scope = if self.grants || is_new {
             AccessScope::Everything
-        } else if is_new {
-            AccessScope::NewCluster
         } else if is_whole || is_refounded {
             AccessScope::Revocations
         } else {
             AccessScope::Nothing
         };
         plan = AccessPlan::new(saved, &current, scope);
+        if is_new && !self.dry_run {
+            plan.checkpoint = Checkpoint::open(client, &default, Some(&input)).await;
+        }
         if !is_original {
             plan.warnings.push(format!(
                 "if this cluster replaces a lost one, repeat all revocations made after {} with \
                  `quorate access revoke`",
-                manifest.ended.as_ref().unwrap_or(&manifest.began)
+                source.ended.as_ref().unwrap_or(&source.began)
             ));
         }
         Ok(plan)
@@ -394,7 +406,15 @@ impl RestoreArgs {
         let settings = &goal.part.settings;
         let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        let version_floor = match began.filter(|_| settings.mode == Mode::Strong && !self.dry_run) {
+        // In the bucket that was backed up, versions increase as with any write. Leaving its floor alone lets
+        // single keys be restored during a ring change.
+        let keeps_floor = self.keys.is_partial()
+            && goal.bucket.as_ref().is_some_and(|bucket| {
+                incarnation(bucket).is_some()
+                    && (incarnation(bucket), bucket.id) == (incarnation(settings), settings.id)
+            });
+        let raises_floor = settings.mode == Mode::Strong && !self.dry_run && !keeps_floor;
+        let version_floor = match began.filter(|_| raises_floor) {
             Some(began) => {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
                 Some(floor_above(
@@ -595,6 +615,14 @@ impl RestoreArgs {
         })?;
         Ok(exit)
     }
+}
+
+/// Identifies the cluster of a bucket. A cluster has no incarnation before its configuration first changes.
+fn incarnation(bucket: &BucketInfo) -> Option<u64> {
+    bucket
+        .version_bound
+        .map(|bound| bound.incarnation)
+        .filter(|id| *id != 0)
 }
 
 async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {

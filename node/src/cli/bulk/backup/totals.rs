@@ -109,8 +109,8 @@ impl BackupTotals {
         }
         if self.unnamed != 0 {
             lines.push(format!(
-                "{} more keys are damaged, and their names are unreadable. If a base backup \
-                 contains these keys, a restore uses the older values from there",
+                "{} more keys are damaged, and their names are unreadable. Values in a base backup \
+                 that they may have replaced are not restored",
                 self.unnamed
             ));
         }

@@ -27,8 +27,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     numbers::{SortOrder, number, padded},
+    rows::CheckedRows,
     sniff,
-    text::{BYTE_ORDER_MARK, TableRow, TextInput},
+    text::{BYTE_ORDER_MARK, TextInput},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
@@ -306,14 +307,16 @@ impl LineReader {
         let sort = self.sort.as_deref().map(column).transpose()?;
         let numbers = self.numbers.iter().map(|name| column(name));
         let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
+        let newline = text.newline;
+        let mut rows = CheckedRows::new(text, separator, names.len());
         while sender.is_open()
-            && let Some(row) = text.row(separator)?
+            && let Some(row) = rows.row()?
         {
-            if let Some(warning) = warning_for(&row, separator, names.len()) {
+            if let Some(warning) = rows.warning_for(&row) {
                 sender.warn(row.number, warning);
             }
             let parsed = row.fields.and_then(|fields| {
-                check_row(&names, &fields, row.text.ends_with(&[text.newline]))?;
+                check_row(&names, &fields, row.text.ends_with(&[newline]))?;
                 let name = name_in(&names, &fields, key, sort)?;
                 let value = object(&names, &fields, &numbers)?;
                 Ok(ImportLine::of_value(row.number, name, value))
@@ -477,22 +480,6 @@ fn check_row(names: &[String], row: &[String], is_terminated: bool) -> Result<()
     }
 }
 
-/// Returns a warning if a row is well-formed, but may not mean what it says.
-fn warning_for(row: &TableRow, separator: u8, columns: usize) -> Option<&'static str> {
-    let fields = row.fields.as_ref().ok()?;
-    let text = row.text.trim_ascii_end();
-    let is_row = |line: &[u8]| line.split(|byte| *byte == separator).count() >= columns;
-    if text.contains(&b'\n') && text.split(|byte| *byte == b'\n').all(is_row) {
-        Some("a quoted field contains lines that look like rows; check for stray quotes")
-    } else if fields.len() < columns {
-        Some("the row has fewer columns than the header; its last columns are taken to be empty")
-    } else if separator == b'\t' && fields.iter().any(|field| field.starts_with('"')) {
-        Some("a field begins with a quote, which is stored as data because tsv has no quoting")
-    } else {
-        None
-    }
-}
-
 /// Returns the key and the sort key in these columns of a row.
 fn name_in(
     names: &[String],
@@ -637,16 +624,15 @@ mod tests {
     }
 
     #[test]
-    fn a_long_row_is_skipped_and_an_open_quote_is_not_read_to_the_end() {
+    fn a_long_row_ends_the_input_because_it_may_have_an_open_quote() {
         let long = "x".repeat(100);
-        let text = format!("id,n\na,1\nb,{long}\nc,3\nd,\"4\ne,{long}\nf,6\"\ng,7\n");
-        let mut lines = lines(LineFormat::Csv).read(Box::new(io::Cursor::new(text)));
-        let numbers = std::iter::from_fn(|| lines.blocking_recv()).map(|line| {
-            line.unwrap()
-                .map(|line| line.number)
-                .map_err(|bad| bad.number)
-        });
-        assert_eq!(numbers.collect::<Vec<_>>(), [Ok(2), Err(3), Ok(4), Err(5)]);
+        for rest in [
+            format!("{long},\"\nc,3\n\""),
+            format!("d,\"4\ne,{long}\nf,6\"\ng,7\n"),
+        ] {
+            let text = format!("id,n\na,1\n{rest}").leak();
+            assert_eq!(all(LineFormat::Csv, text.as_bytes())[1..], [Err(3)]);
+        }
     }
 
     #[test]
@@ -658,7 +644,15 @@ mod tests {
             ("id,v,w\na, \"x, y\"\nb,1,2\n", "2 b"),
             ("id,v\na,x\ry\nb,1\n", "2 b"),
             ("id,v\na,\"x\ny\"\n\u{feff}id,v\nb,1,2\n", "a 4 5"),
-            ("id,v,w\na,1\nb,1", "a 3"),
+            ("id,v,w\na,1,2\nb,1", "a 3"),
+            ("id,v,w\na,1,2\nb,1\nc\n", "a b c"),
+            ("id,v,w\na,x\ny\nz,2\nb,1,2\n", "2 3 4 b"),
+            ("id,v\na,x\ny\nb,1\n", "a 3 b"),
+            ("id,v\na,\"x\n\nb,1\nc,5\"\nd,1\n", "2 d"),
+            ("id,v\na,\"x\nso, y\nor, z\"\n", "a"),
+            ("id,v,w\na,5\",\"x\nb,1,2\ny\"\n", "2"),
+            ("id,v\na, \"x\nb,1\ny\"\n", "2"),
+            ("id,v\na,5\"\nb,1\n", "2 b"),
         ] {
             let rows = all(LineFormat::Csv, text.as_bytes()).into_iter();
             let rows = rows.map(|row| row.map_or_else(|line| line.to_string().into(), |row| row.0));

@@ -99,7 +99,9 @@ impl TextInput {
         };
         fields.push(field);
         if let Some(problem) = &mut problem
-            && (self.number > number || matches!(state, FieldState::Quoted | FieldState::Closed))
+            && (self.number > number
+                || matches!(state, FieldState::Quoted | FieldState::Closed)
+                || separator == b',' && (text.len() > self.bytes_max || may_end_in_quotes(&text)))
         {
             problem
                 .push_str("; check the quotes in this row. The rest of the file was not imported");
@@ -134,6 +136,21 @@ impl FieldState {
         field.push(byte);
         Ok(next)
     }
+}
+
+/// True if a malformed line of CSV seems to open a quoted field that continues in the next line.
+fn may_end_in_quotes(line: &[u8]) -> bool {
+    let end = line
+        .iter()
+        .fold(FieldState::Start, |state, byte| match (state, byte) {
+            (FieldState::Quoted, b'"') => FieldState::Closed,
+            (FieldState::Quoted, _) | (FieldState::Start | FieldState::Closed, b'"') => {
+                FieldState::Quoted
+            }
+            (FieldState::Start, b' ' | b'\t') | (_, b',' | b'\r' | b'\n') => FieldState::Start,
+            _ => FieldState::Unquoted,
+        });
+    end == FieldState::Quoted
 }
 
 fn without_line_break(mut line: &[u8]) -> &[u8] {

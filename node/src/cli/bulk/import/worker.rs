@@ -10,7 +10,11 @@
 //! In a bucket with a time to live, each import uses new operation ids: a write that the node
 //! recognises as a repeat would not renew the value.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
@@ -25,12 +29,14 @@ use crate::cli::{
         tally::BulkTally,
     },
     failure::Failure,
-    terminal::quoting::show_name,
+    terminal::{output::note, quoting::show_name},
 };
 
 /// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
 /// import wrote and that were overwritten since.
 const POSTPONED_KIB: usize = 16 << 10;
+/// The most imports that are assumed to run at once. A higher multiple of a count is from clients.
+const IMPORTS_MAX: i128 = 4;
 
 /// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
@@ -80,6 +86,7 @@ pub(super) struct ImportWorker {
     tally: Arc<BulkTally>,
     batchers: Batchers,
     postponed_room: Semaphore,
+    count_warning: Once,
 }
 
 impl ImportWorker {
@@ -124,6 +131,7 @@ impl ImportWorker {
             tally,
             batchers,
             postponed_room: Semaphore::new(POSTPONED_KIB),
+            count_warning: Once::new(),
         }
     }
 
@@ -251,13 +259,18 @@ impl ImportWorker {
             .and_then(|live| parse(live.value.as_ref()?));
         if let Some((found, wanted)) = found.zip(wanted)
             && found.checked_rem(wanted) == Some(0)
-            && found / wanted > 1
+            && (2..=IMPORTS_MAX).contains(&(found / wanted))
         {
             let message = format!(
                 "the counter was set to {wanted} but is now {found}; if another import is running, \
                  repeat this one afterwards"
             );
-            return Err(Failure::new(ErrorCode::Conflict, message));
+            if wanted.unsigned_abs() > 1 {
+                return Err(Failure::new(ErrorCode::Conflict, message));
+            }
+            // Any increment by a client makes a multiple of 1.
+            self.count_warning
+                .call_once(|| note(&format!("warning: line {}: {message}", line.number)));
         }
         Ok(())
     }
