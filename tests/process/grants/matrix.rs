@@ -151,6 +151,7 @@ fn operator_rows() -> [Vec<(Need, Request)>; 4] {
         Drain { .. } => [(Admin, Drain { node: name(), on: false })],
         Top => [(Admin, Top)],
         Slow { .. } => [(Admin, Slow { limit: 1 })],
+        MaintenanceRequest::Finalize => [(Admin, MaintenanceRequest::Finalize)],
     };
     let reinstate = AccessChange::Reinstate(Subject::User(name()));
     let access = rows! { AccessRequest:
