@@ -354,6 +354,7 @@ mod tests {
         };
         let status = ClusterStatus {
             nodes: [("n4", 70), ("n5", 3), ("n4", 7_200)].map(row).to_vec(),
+            cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
         let mut lines = status_lines(&status, false);
@@ -377,6 +378,7 @@ mod tests {
                 row("n2", None),
                 row("n3", Some("0.2.0")),
             ],
+            cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
         let mut lines = status_lines(&status, false);
@@ -409,6 +411,7 @@ mod tests {
         };
         let status = ClusterStatus {
             nodes: (1..=100).map(row).collect(),
+            cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
         let text = status_lines(&status, false).join("\n");
