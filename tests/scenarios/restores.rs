@@ -153,9 +153,10 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
             key.send(0, Request::Put(first.clone())),
             Err(ErrorCode::InvalidArgument)
         );
-        key.bucket_id += 1;
+        // Zero is the id of the default bucket.
+        let id = std::mem::take(&mut key.bucket_id);
         assert_eq!(key.restore(0, 100, None), Err(ErrorCode::UnknownBucket));
-        key.bucket_id -= 1;
+        key.bucket_id = id;
         for node in 0..5 {
             key.send(node, Request::Restore(first.clone())).unwrap();
             first.resent = true;
