@@ -153,7 +153,6 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
             key.send(0, Request::Put(first.clone())),
             Err(ErrorCode::InvalidArgument)
         );
-        // Zero is the id of the default bucket.
         let id = std::mem::take(&mut key.bucket_id);
         assert_eq!(key.restore(0, 100, None), Err(ErrorCode::UnknownBucket));
         key.bucket_id = id;

@@ -83,6 +83,9 @@ const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
 const READ_AGE_MAX: Duration = Duration::from_secs(1);
+/// The same for a restore, whose key may be too large to read in a second. Keys remember operation ids for
+/// longer than this, so a second copy of the restore still merges with the first.
+const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
 /// If the disk takes this long to read the record, another replica is asked to coordinate the write.
 const SLOW_READ: Duration = Duration::from_millis(100);
 /// How often a write looks whether the lease of timestamps has reached the disk.
@@ -555,8 +558,13 @@ impl WriteOp {
     fn on_quorum_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
         match outcome {
             ReadOutcome::Quorum(version_set, gc_epoch) => {
+                let age_max = if self.write.restoration.is_some() {
+                    RESTORE_READ_AGE_MAX
+                } else {
+                    READ_AGE_MAX
+                };
                 if let WritePhase::Reading(since) = self.phase
-                    && cx.now.mono.since(since) > READ_AGE_MAX
+                    && cx.now.mono.since(since) > age_max
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.

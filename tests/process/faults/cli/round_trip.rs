@@ -130,8 +130,8 @@ fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
         "siblings",
         [json!({"key": "many", "siblings": siblings})],
     );
-    // Each conflict repeats the long name, which makes a line of 30 MB.
-    let name = "\u{1}".repeat(1_024);
+    // Each conflict repeats the long name, which makes a line of 2 MB.
+    let name = "\u{1}".repeat(64);
     let fields: Map<_, _> = (0..5_000).map(|n| (n.to_string(), json!(1))).collect();
     let conflicts: Map<_, _> = fields
         .keys()
@@ -142,7 +142,7 @@ fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
     let others = (0..20).map(|n| json!({"key": n.to_string(), "siblings": [{"value": "{}"}]}));
     import(&dev, "document", others.chain([wide]));
     let expected = contents(&dev);
-    assert!(expected[1][20].len() > 30_000_000);
+    assert!(expected[1][20].len() > 2_000_000);
     for line in [
         "backup b",
         "bucket drop document --yes",

@@ -19,7 +19,7 @@ use crate::cli::{
 };
 
 /// The timeout of a request for a key that is larger than any single value.
-const LARGE_KEY_TIMEOUT: Duration = Duration::from_mins(1);
+const LARGE_KEY_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
 const WAIT_FOR_TIME: Duration = Duration::from_secs(30);
 
