@@ -29,6 +29,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                 (update, if_version),
             )| {
                 WriteRequest {
+                    restore: None,
                     sites: None,
                     sort: Bytes::new(),
                     resent: false,
