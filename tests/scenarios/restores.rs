@@ -41,7 +41,7 @@ impl Key {
         Self {
             story,
             mode,
-            bucket_id: shown.id.unwrap(),
+            bucket_id: shown.id.expect("a bucket has an id"),
             requests: 0,
         }
     }
@@ -119,7 +119,7 @@ impl Key {
     fn expect(&mut self, node: usize, number: u32) -> Option<Bytes> {
         let got = self.get(node);
         let wanted = self.request(number, None);
-        let restore = wanted.restore.unwrap();
+        let restore = wanted.restore.expect("the request is a restore");
         assert_eq!(got.siblings[0].conflicts, restore.conflicts);
         let mut values: Vec<_> = got
             .siblings

@@ -29,14 +29,14 @@ fn zones_of_put(story: &mut Story, coordinator: usize) -> usize {
     let op = story.prepare(KEY, false, None, Condition::None);
     let serial = story.start(coordinator, op);
     story.hear(serial);
-    let heard = &story.world.heard.as_ref().unwrap()[&serial];
+    let heard = &story.world.heard.as_ref().expect("responses are recorded")[&serial];
     let Heard::Answer(response, _) = heard else {
         panic!("the write got no response");
     };
     let Response::Written(reply) = &**response else {
         panic!("the write has failed: {heard:?}");
     };
-    let zone = |name: &String| name[1..].parse::<usize>().unwrap() % 3;
+    let zone = |name: &String| name[1..].parse::<usize>().expect("nodes are numbered") % 3;
     reply
         .durable_on
         .iter()

@@ -14,11 +14,14 @@ use std::{
     num::NonZeroUsize,
     sync::{LazyLock, Mutex, MutexGuard, PoisonError},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use lru::LruCache;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 /// How many names are remembered. The least recently used one is forgotten first.
 const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");

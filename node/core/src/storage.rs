@@ -17,7 +17,7 @@ pub mod json;
 pub(crate) mod metadata;
 pub mod pieces;
 pub mod quarantine;
-pub(crate) mod ring;
+pub mod ring;
 pub mod scan;
 pub(crate) mod trees;
 pub mod trie;
@@ -26,7 +26,6 @@ pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
     Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
-pub use ring::{META_VERSION_KEY, directory_version_in, store_directory_version};
 pub use scan::Bounds;
 
 /// The result of a scan.

@@ -24,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_core::storage::{Write as StoreWrite, directory_version_in};
+use quorate_core::storage::{Write as StoreWrite, ring::directory_version_in};
 
 use crate::engine::CommitError;
 

@@ -1,8 +1,8 @@
 //! The operator who upgrades nodes, rolls some back, and finalizes while faults strike.
 //!
-//! All simulated nodes run the same code. A node of the previous release differs only in what it reports, and
-//! in not understanding the messages of finalization. `oracle::formats` checks that it meets nothing else that
-//! is new.
+//! All simulated nodes run the same code. A node of the previous release differs only in what it reports,
+//! and in not understanding the messages of finalization. `oracle::formats` checks that it meets nothing
+//! else that is new.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use quorate_core::{
     effect::{api::Output, event::Event as NodeEvent},
     message::{Message, RpcId, ring::RingMessage},
     node::Node,
-    storage::{Command, META_VERSION_KEY, Table},
+    storage::{Command, Table, ring::META_VERSION_KEY},
 };
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::MaintenanceRequest;

@@ -7,7 +7,7 @@ mod vocabulary;
 
 use quorate_core::{
     node::{META_CONFIG_KEY, Node},
-    storage::{META_VERSION_KEY, Table, Write},
+    storage::{Table, Write, ring::META_VERSION_KEY},
 };
 
 pub(crate) use self::vocabulary::check_value;

@@ -55,8 +55,8 @@ impl World {
         }
     }
 
-    /// Checks an event that a node reports. Returns true if the node says that it has to stop.
-    pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
+    /// Records an event for the trace, and for the oracles that consult it later.
+    fn record_event(&mut self, node: usize, event: &NodeEvent) {
         if self.trace.prints() {
             let name = &self.processes[node].name;
             self.trace.line(self.now, format_args!("{name}: {event:?}"));
@@ -71,6 +71,11 @@ impl World {
         ) {
             self.record_directory_damage(node);
         }
+    }
+
+    /// Checks an event that a node reports. Returns true if the node says that it has to stop.
+    pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
+        self.record_event(node, event);
         match event {
             NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
                 self.counters.minted(op.id, self.now);
@@ -546,10 +551,10 @@ impl World {
             let (kept, not): (Vec<usize>, Vec<usize>) =
                 not.into_iter().partition(|node| self.is_kept(*node, index));
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
-            let lost = not
+            let excused = not
                 .iter()
                 .filter(|node| self.excuses_copy(durability::PROMISE, **node, key, started));
-            if lost.take(lacking).count() == lacking {
+            if excused.take(lacking).count() == lacking {
                 missing.clear();
             }
         }

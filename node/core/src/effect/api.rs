@@ -29,6 +29,10 @@ pub struct RequestId(pub u64);
 
 /// An effect that the caller has to carry out.
 #[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for every response"
+)]
 pub enum Output {
     /// Send a message. It may be lost, duplicated, delayed or reordered.
     Send {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::pending::Welcome,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
-    storage::{Table, Write, store_directory_version},
+    storage::{Table, Write, ring::store_directory_version},
 };
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
 use quorate_store::{Engine as _, FjallEngine, Persist};

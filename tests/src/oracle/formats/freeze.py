@@ -8,7 +8,7 @@ import textwrap
 
 CRATES = ["ring/src", "gossip/src", "client/wire/src", "node/core/src"]
 # Reports for operators, in which the previous release skips unknown fields without harm.
-REPORTS = {"NodeStatus"}
+REPORTS = {"NodeStatus", "Version"}
 TYPE = re.compile(r"((?:words! \{\s*)?(?:#\[[^\]]*\]\s*)*)^( *)(?:pub\S* )?(struct|enum) (\w+)[^\n]*\{\n(.*?)^\2\}", re.M | re.S)
 MEMBER = re.compile(r'((?:#\[[^\n]*\]\s*)*)^( +)(?:pub\S* )?(\w+)(?: = "([\w-]+)")?(?:[:,(]| \{| = \d)', re.M)
 

@@ -13,7 +13,7 @@ use std::{
 
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::{Registry, Unit},
+    registry::{Metric, Registry, Unit},
 };
 use quorate_client::tls::Expiry;
 use quorate_core::message::{anti_entropy::PairReport, ring::Progress};
@@ -72,6 +72,13 @@ pub(crate) struct ClusterState<'a> {
     pub(crate) expiry: Expiry,
 }
 
+/// Registers a metric that is measured in seconds.
+fn seconds<M: Default + Clone + Metric>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
+    metric
+}
+
 impl ClusterMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let transfers =
@@ -81,48 +88,34 @@ impl ClusterMetrics {
             "transfer_bytes",
             "Bytes received for ring changes",
         );
-        let rtt = Family::default();
-        registry.register_with_unit(
-            "quic_rtt",
-            "Round-trip time to each peer",
-            Unit::Seconds,
-            rtt.clone(),
-        );
-        let expiry = Family::default();
-        registry.register_with_unit(
+        let rtt = seconds(registry, "quic_rtt", "Round-trip time to each peer");
+        let expiry = seconds(
+            registry,
             "certificate_expiry_timestamp",
             "Expiry time of the node and CA certificates",
-            Unit::Seconds,
-            expiry.clone(),
         );
-        let agreed = Gauge::default();
-        registry.register_with_unit(
+        let agreed = seconds(
+            registry,
             "antientropy_last_success_timestamp",
             "Time of the last successful anti-entropy exchange with the least recently \
              synchronized peer; 0 if a peer has had none",
-            Unit::Seconds,
-            agreed.clone(),
         );
-        let site_lag = Family::default();
         let site_behind = Family::default();
-        registry.register_with_unit(
+        let site_lag = seconds(
+            registry,
             "site_lag",
             "Time since the least recently synchronized peer in each other site was in sync; at \
              least the uptime if it never was",
-            Unit::Seconds,
-            site_lag.clone(),
         );
         registry.register(
             "site_keys_behind",
             "Keys known to differ from each other site",
             site_behind.clone(),
         );
-        let gc_blocked = Family::default();
-        registry.register_with_unit(
+        let gc_blocked = seconds(
+            registry,
             "gc_blocked",
             "How long a member has blocked tombstone garbage collection on this node",
-            Unit::Seconds,
-            gc_blocked.clone(),
         );
         Self {
             version: single(registry, "cluster_version", "The cluster version in force"),

@@ -463,17 +463,17 @@ fn column_of(names: &[String], field: &str) -> Result<usize, Failure> {
 
 /// Checks a row against the header. `is_terminated` says whether the row ends with a line break.
 fn check_row(names: &[String], row: &[String], is_terminated: bool) -> Result<(), String> {
-    let (found, named) = (row.len(), names.len());
+    let (found, expected) = (row.len(), names.len());
     let unmarked = row.iter().map(|field| field.trim_start_matches('\u{feff}'));
-    if found > named {
+    if found > expected {
         Err(format!(
-            "the row has {found} columns, but the header has only {named}"
+            "the row has {found} columns, but the header has only {expected}"
         ))
-    } else if found < named && !is_terminated {
+    } else if found < expected && !is_terminated {
         Err(format!(
-            "the file is truncated after {found} of this row's {named} columns"
+            "the file is truncated after {found} of this row's {expected} columns"
         ))
-    } else if named > 1 && unmarked.eq(names) {
+    } else if expected > 1 && unmarked.eq(names) {
         Err("the row repeats the header; import concatenated files separately".to_owned())
     } else {
         Ok(())

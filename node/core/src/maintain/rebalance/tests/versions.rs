@@ -7,7 +7,10 @@ use crate::{
     effect::event::Event,
     message::{Message, RpcId, ring::RingMessage},
     node::fixture::Fixture,
-    storage::{META_VERSION_KEY, Table, Write, ring::META_SCRUB_KEY},
+    storage::{
+        Table, Write,
+        ring::{META_SCRUB_KEY, META_VERSION_KEY},
+    },
 };
 
 #[test]
