@@ -199,6 +199,12 @@ impl Credentials {
         })
     }
 
+    /// This process's own certificate, followed by any intermediates.
+    #[must_use]
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.chain
+    }
+
     /// The identity in this process's own certificate.
     #[must_use]
     pub const fn identity(&self) -> &Identity {

@@ -23,6 +23,10 @@ words! {
         CertificateExpiring = "certificate_expiring",
         /// The node's certificate does not match its address or its CA.
         CertificateMismatch = "certificate_mismatch",
+        /// The node's certificate has been revoked.
+        CertificateRevoked = "certificate_revoked",
+        /// Another node claims that this node belongs to an earlier cluster with the same certificates.
+        SecondCluster = "second_cluster",
         /// A condition that only a later release knows.
         #[serde(other)]
         Other = "other",
@@ -42,6 +46,8 @@ impl ConditionKind {
             Self::CertificateExpired => "a certificate has expired",
             Self::CertificateExpiring => "a certificate expires soon",
             Self::CertificateMismatch => "a certificate does not match",
+            Self::CertificateRevoked => "the certificate is revoked",
+            Self::SecondCluster => "may belong to an earlier cluster",
             Self::Other => "unhealthy",
         }
     }

@@ -44,6 +44,8 @@ pub struct PeerHello {
     /// The data directory that the dialling node's configuration names for the *accepting* node. `None`
     /// unless both are voting members in that configuration.
     pub expected_directory: Option<NodeUuid>,
+    /// The data directory and boot counter by which gossip identifies the dialling process.
+    pub life: (NodeUuid, u64),
 }
 
 /// The accepting side's answer to a hello. That side may instead send an error and close the connection.

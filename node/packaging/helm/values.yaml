@@ -37,6 +37,10 @@ redisScripts: true
 plaintext: false
 # Set this for one start, after restoring the volumes of all pods from snapshots.
 fromSnapshot: false
+# The name of a running pod, through which a founder that has lost its volume rejoins. See README.md.
+rejoinVia: ""
+# Set this for one start, to reject a claim that a pod belongs to an earlier cluster.
+keepCluster: false
 networkPolicy:
   enabled: true
   # Who may reach the nodes, as in the `from` of a NetworkPolicy. By default, the pods of this namespace.

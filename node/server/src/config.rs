@@ -176,6 +176,9 @@ pub struct NodeConfig {
     /// command line, because it suspends the detection of outdated directories.
     #[serde(skip)]
     pub from_snapshot: bool,
+    /// Whether to reject the claim of an earlier cluster that has stopped this node, and all later ones.
+    #[serde(skip)]
+    pub keep_cluster: bool,
 }
 
 /// The default is twice the store's own reserve, so that deletes and repairs still have room.
@@ -588,9 +591,9 @@ impl NodeConfig {
         if self.members.is_empty() {
             return self.check_without_members(problems);
         }
-        if self.bootstrap || !self.join.is_empty() {
+        if self.bootstrap {
             let text = "[[members]] lists the initial members of a new cluster and cannot be \
-                 combined with --bootstrap or join";
+                 combined with --bootstrap";
             problems.push(text.to_owned());
         }
         let mut ids = BTreeSet::new();

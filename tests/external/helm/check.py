@@ -233,6 +233,10 @@ def check_machines(cluster):
     print("the only founder loses its volume", flush=True)
     cluster.delete("orders-a-0", gracefully=False)
     shutil.rmtree(volumes / "orders-a-0")
+    cluster.start_missing()
+    assert cluster.pods["orders-a-0"].process.wait(120) == 2
+    cluster.apply(render(ZONES, *SMALL, "founders=1", "rejoinVia=orders-b-0"))
+    cluster.delete("orders-a-0", gracefully=False)
     cluster.reconcile()
     check_all_serve(cluster, "grown")
 

@@ -85,8 +85,8 @@ class Cluster:
     def all(self, kind):
         return [each for (its_kind, _), each in self.objects.items() if its_kind == kind]
 
-    def reconcile(self, meanwhile=lambda: None):
-        """Starts all missing pods, each with an address that no pod has had, and waits for their probes."""
+    def start_missing(self):
+        """Starts and returns all missing pods, each with an address that no pod has had."""
         new = []
         for stateful_set in self.all("StatefulSet"):
             assert stateful_set["spec"]["podManagementPolicy"] == "Parallel"
@@ -98,6 +98,11 @@ class Cluster:
                     # As in a real cluster, the first pod starts before the others have names.
                     self.publish(ready=[])
                     self.start(new[-1])
+        return new
+
+    def reconcile(self, meanwhile=lambda: None):
+        """Starts all missing pods, and waits for their probes."""
+        new = self.start_missing()
         meanwhile()
         for pod, kind in itertools.product(new, ["startupProbe", "livenessProbe", "readinessProbe"]):
             wait_until(f"{pod.name} passes its {kind}", lambda: pod.probe(kind))

@@ -85,7 +85,7 @@ fn a_full_disk_and_former_members_are_reported_wherever_they_matter() {
 }
 
 #[test]
-fn a_certificate_for_another_address_is_a_warning_and_an_expired_one_is_critical() {
+fn an_invalid_certificate_is_critical_only_if_peers_reject_it() {
     let dev = Dev::of(1);
     let issue = |options: &str| {
         fs::remove_dir_all(dev.path("node1/tls")).unwrap();
@@ -102,9 +102,25 @@ fn a_certificate_for_another_address_is_a_warning_and_an_expired_one_is_critical
         "does not cover its address 127.0.0.1",
     );
     issue("--host 127.0.0.1 --expires 1s");
-    has(&dev, 1, "certificate_expired", false);
+    has(&dev, 1, "certificate_expired", true);
     issue("--host 127.0.0.1");
     wait_until("the node is healthy again", || {
         dev.run(&["status"]).json["nodes"][0]["conditions"] == serde_json::json!([])
     });
+
+    dev.ok(&["dev", "add"]);
+    dev.change_ring(&["join", "n2"]);
+    issue("--host 127.0.0.1 --expires 1s");
+    has(&dev, 1, "certificate_expired", false);
+    issue("--host 127.0.0.1");
+    has(&dev, 1, "certificate_expired", true);
+    // The node that coordinates a revocation learns of it, even though its peers then disconnect it.
+    wait_until("n1 knows of its revocation", || {
+        dev.through(
+            1,
+            &words("access revoke --cert quorate-dev/node1/tls/node.pem"),
+        );
+        dev.log(1).contains("certificate_revoked")
+    });
+    has(&dev, 1, "certificate_revoked", false);
 }

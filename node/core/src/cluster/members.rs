@@ -270,7 +270,7 @@ impl Cluster {
     }
 
     /// True if gossip has heard from the node and does not consider it down.
-    fn is_seen_alive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_seen_alive(&self, node: NodeId) -> bool {
         let row = self.gossip.row(node);
         row.is_some_and(|(row, _)| row.state != State::Down && row.incarnation != 0)
     }

@@ -258,6 +258,21 @@ impl<'a> View<'a> {
         self.shared.cluster.reaches(node)
     }
 
+    /// Returns the data directory and boot counter by which gossip identifies this process.
+    #[must_use]
+    pub const fn life(self) -> (quorate_ring::NodeUuid, u64) {
+        self.shared.cluster.gossip.life()
+    }
+
+    /// Returns the [`life`](Self::life) of the process that gossip sees running as `node`, directly or
+    /// through other members.
+    #[must_use]
+    pub fn running_life(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
+        let cluster = &self.shared.cluster;
+        let (row, _) = cluster.gossip.row(node)?;
+        cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
+    }
+
     /// True if the cluster has so many members that a message from each to each would be a burden.
     #[must_use]
     pub fn is_large(self) -> bool {

@@ -4,6 +4,11 @@
 {{- $svc := printf "%s.%s.svc" $service .Release.Namespace }}
 {{- $hosts := list $service (printf "%s.%s" $service .Release.Namespace) $svc }}
 {{- $hosts = concat $hosts (list (printf "%s.%s" $svc .Values.clusterDomain)) .Values.allowedHosts }}
+{{- $via := "" }}
+{{- range $nodes }}
+{{- if eq .name $.Values.rejoinVia }}{{ $via = .host }}{{ end }}
+{{- end }}
+{{- if and .Values.rejoinVia (not $via) }}{{ fail "rejoinVia must be the name of a pod of this release" }}{{ end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -33,6 +38,8 @@ data:
     data_dir = "/var/lib/quorate/data"
     {{- if ge $k (len $founders) }}
     join = [{{ range $founders }}"{{ .host }}:7400", {{ end }}]
+    {{- else if and $via (ne $via .host) }}
+    join = ["{{ $via }}:7400"]
     {{- end }}
     {{- $.Values.settings | nindent 4 }}
     [tls]

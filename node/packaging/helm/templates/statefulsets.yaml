@@ -82,6 +82,9 @@ spec:
             {{- if .Values.fromSnapshot }}
             - --from-snapshot
             {{- end }}
+            {{- if .Values.keepCluster }}
+            - --keep-cluster
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

@@ -36,7 +36,7 @@ pub(super) struct Bootstrap {
     pub(super) founding: Ring,
     pub(super) cluster_name: String,
     /// True if the name and the founding ring are already on disk.
-    stored: bool,
+    pub(super) stored: bool,
 }
 
 impl Bootstrap {
@@ -91,7 +91,8 @@ pub(super) fn discover_cluster(
     if stored.is_none() && record.exists() {
         return recover_from_peers(config, engine, joiner, record);
     }
-    if !config.members.is_empty() {
+    // A founder that is told to join never founds a cluster.
+    if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
         return from_configured_members(config, engine, cluster);
     }
     if let Some(ring) = stored {

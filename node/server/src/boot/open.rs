@@ -94,10 +94,13 @@ pub(super) fn boot(
     )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
-    rejoin::rejoin_if_due(config, &mut engine, &joiner, clock.now().wall_ms)?;
+    rejoin::refuse_clone(&config.data_dir)?;
+    rejoin::settle_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let mut record = MembershipFile::read(config, cluster);
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
     let known = bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record)?;
+    let founded_ms = (!known.stored).then(|| clock.now().wall_ms);
+    let founding = rejoin::founding(&config.data_dir, founded_ms)?;
     let writes = known.pending_writes().into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !record.exists() {
@@ -118,7 +121,6 @@ pub(super) fn boot(
         epoch = %ring.epoch(),
         "opened the data directory"
     );
-    let is_founder = known.founding.member(me.id).is_some();
     let options = Options {
         me: me.id,
         ring: Arc::new(known.founding),
@@ -135,13 +137,9 @@ pub(super) fn boot(
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
     node.handle_known(&known_members(config, &engine, &me)?);
-    let keys_file = config.data_dir.join("net.keys");
-    let keys = endpoint_keys(&keys_file)?;
-    // The first process on a data directory writes this file, and no later one changes it.
-    let created = keys_file.metadata().and_then(|file| file.modified()).ok();
-    let founded = created.filter(|_| is_founder);
+    let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
     Ok(Booted {
-        process: Process::new(u64::from_le_bytes(random()?), me.address, founded),
+        process: Process::new(u64::from_le_bytes(random()?), me.address, founding),
         connection_limits,
         node,
         engine,

@@ -1,8 +1,9 @@
-//! Returns a node that has founded a second cluster to the original one.
+//! Keeps an evicted node from starting, and returns one that has founded a second cluster to the original one.
 //!
-//! The running node writes a member's address to a file in its data directory, and stops. At its next start,
-//! it asks that member for the ring, quarantines all its records, and deletes the rest of its state. It is
-//! then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats these steps.
+//! The running node writes the reason to a file in its data directory, and stops. Once a [`Claim`] is
+//! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
+//! state. It is then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats
+//! these steps.
 
 use std::{
     fs::{self, File},
@@ -12,91 +13,170 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
+    cluster::pending::Welcome,
     model::key::successor,
     storage::{
         Bounds, Table, Write,
         quarantine::{self, QUARANTINE_PREFIX},
     },
 };
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring};
 use quorate_store::{Engine as _, FjallEngine, Persist};
 use quorate_wire::QuarantineReason;
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::bootstrap::adopt_welcome;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
     dev::cut::Cut,
-    host::process::Eviction,
+    host::process::{Claim, Eviction, Founding},
     quic::join::Joiner,
 };
 
-const CONFIRMED_FILE: &str = "rejoin";
-/// Keeps the node from starting, until an operator renames or deletes it.
-const UNCONFIRMED_FILE: &str = "rejoin.unconfirmed";
+/// Holds a [`Claim`].
+const CLAIM_FILE: &str = "second-cluster.toml";
+/// Holds the [`Founding`].
+const FOUNDING_FILE: &str = "founding.toml";
+/// Holds the reason why this directory was refused as a clone. Without it, a supervisor would restart the clone
+/// until the original happens to be down.
+const CLONE_FILE: &str = "refused-clone";
 const BATCH_ITEMS: usize = 1_024;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Stores what the next start must know of an eviction, and returns the error with which this process ends.
 pub(super) fn record_eviction(dir: &Path, eviction: Eviction) -> ServeError {
-    let (address, is_trusted) = match eviction {
-        Eviction::Duplicate(reason) => return ServeError::Duplicate(reason),
-        Eviction::SecondCluster {
-            address,
-            is_trusted,
-        } => (address, is_trusted),
-    };
-    let file = dir.join(if is_trusted {
-        CONFIRMED_FILE
-    } else {
-        UNCONFIRMED_FILE
-    });
-    match write_durably(&file, address.as_bytes(), 0o600) {
-        Ok(()) if is_trusted => ServeError::MustRejoin,
-        Ok(()) => ServeError::SecondCluster { address, file },
-        Err(error) => ServeError::io(&file, error),
+    match eviction {
+        Eviction::Duplicate(reason) => {
+            let file = dir.join(CLONE_FILE);
+            match write_durably(&file, reason.as_bytes(), 0o600) {
+                Ok(()) => ServeError::Duplicate { reason, file },
+                Err(error) => ServeError::io(&file, error),
+            }
+        }
+        Eviction::SecondCluster(claim) => match save(&dir.join(CLAIM_FILE), &claim) {
+            Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
+            Ok(()) => ServeError::MustRejoin,
+            Err(error) => error,
+        },
     }
 }
 
-/// Rejoins the original cluster, if an earlier process has asked for that. Changes nothing unless a member of
-/// that cluster responds.
-pub(super) fn rejoin_if_due(
+/// Fails if the data directory was once refused as a clone.
+pub(super) fn refuse_clone(dir: &Path) -> Result<(), ServeError> {
+    let file = dir.join(CLONE_FILE);
+    read(&file)?.map_or(Ok(()), |reason| Err(ServeError::Duplicate { reason, file }))
+}
+
+/// Returns the directory's [`Founding`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
+pub(super) fn founding(dir: &Path, at_ms: Option<u64>) -> Result<Founding, ServeError> {
+    let file = dir.join(FOUNDING_FILE);
+    if at_ms.is_some() {
+        save(
+            &file,
+            &Founding {
+                at_ms,
+                is_kept: false,
+            },
+        )?;
+    }
+    Ok(load(&file)?.unwrap_or_default())
+}
+
+/// Acts on the claim that has stopped an earlier process, if any: keeps this cluster, rejoins the original
+/// one, or fails. Changes no data unless a member of the original cluster responds.
+pub(super) fn settle_claim(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     joiner: &Joiner,
     now_ms: u64,
 ) -> Result<(), ServeError> {
-    let file = config.data_dir.join(UNCONFIRMED_FILE);
-    if let Some(address) = read_address(&file)? {
-        return Err(ServeError::SecondCluster { address, file });
-    }
-    let file = config.data_dir.join(CONFIRMED_FILE);
-    let Some(address) = read_address(&file)? else {
+    let dir = &config.data_dir;
+    let file = dir.join(CLAIM_FILE);
+    let Some(mut claim) = load::<Claim>(&file)? else {
         return Ok(());
     };
-    tracing::warn!(address, file = %file.display(), "this node had founded a second cluster, and rejoins \
-         the original one through the member in this file; `quorate salvage` will list its writes");
-    let joiner = Joiner {
-        credentials: joiner.credentials.clone(),
-        me: joiner.me.clone(),
-        seed_addresses: vec![address],
-        cut: Cut::from_config(config),
-    };
-    let welcome = joiner.join_via_any_member(true)?;
-    // `Objects` comes before `Pieces`, which holds parts of its records.
-    for table in Table::ALL {
-        clear(&config.data_dir, engine, table, now_ms)?;
+    let is_open = claim.rejoin_via.is_empty();
+    let is_kept = is_open && config.keep_cluster;
+    if !is_kept {
+        if is_open && config.join.is_empty() {
+            return Err(ServeError::SecondCluster(claim.witness));
+        }
+        tracing::warn!(
+            witness = claim.witness,
+            "rejoining the original cluster; `quorate salvage` will list this node's writes"
+        );
+        for seed in &joiner.seed_addresses {
+            if !claim.rejoin_via.contains(seed) {
+                claim.rejoin_via.push(seed.clone());
+            }
+        }
+        let joiner = Joiner {
+            credentials: joiner.credentials.clone(),
+            me: joiner.me.clone(),
+            seed_addresses: claim.rejoin_via.clone(),
+            cut: Cut::from_config(config),
+        };
+        let welcome =
+            joiner.join_if(true, |welcome| check_welcome(welcome, joiner.me.id, &claim))?;
+        // From here on, the second cluster can no longer be kept.
+        save(&file, &claim)?;
+        // `Objects` comes before `Pieces`, which holds parts of its records.
+        for table in Table::ALL {
+            clear(dir, engine, table, now_ms)?;
+        }
+        adopt_welcome(config, engine, welcome)?;
     }
-    adopt_welcome(config, engine, welcome)?;
+    save(
+        &dir.join(FOUNDING_FILE),
+        &Founding {
+            at_ms: None,
+            is_kept,
+        },
+    )?;
     fs::remove_file(&file)
-        .and_then(|()| File::open(&config.data_dir)?.sync_all())
+        .and_then(|()| File::open(dir)?.sync_all())
         .map_err(|error| ServeError::io(&file, error))
 }
 
-fn read_address(file: &Path) -> Result<Option<String>, ServeError> {
+/// Checks that `welcome` can be adopted, lists this node, and does not come from the second cluster itself.
+fn check_welcome(welcome: &Welcome, me: NodeId, claim: &Claim) -> Result<(), String> {
+    let config = Ring::from_bytes(&welcome.ring)
+        .and_then(|_| ClusterConfig::from_bytes(&welcome.config))
+        .map_err(|error| format!("the response is invalid: {error}"))?;
+    if config.member(me).is_none() {
+        return Err("its cluster does not list this node".to_owned());
+    }
+    let is_second = match (&claim.directory, config.directory(me)) {
+        (None, _) => config.voters.iter().all(|voter| voter.node == me),
+        (Some(own), Some(named)) if named != NodeUuid::ANY => named.to_string() == *own,
+        (Some(_), _) => config.retired(None) == 0,
+    };
+    if is_second {
+        return Err(
+            "it is in this node's present cluster (to keep that, use --keep-cluster)".to_owned(),
+        );
+    }
+    Ok(())
+}
+
+fn read(file: &Path) -> Result<Option<String>, ServeError> {
     match fs::read_to_string(file) {
-        Ok(address) => Ok(Some(address.trim().to_owned())),
+        Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ServeError::io(file, error)),
     }
+}
+
+fn load<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
+    let parsed = read(file)?.map(|text| toml::from_str(&text)).transpose();
+    parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
+}
+
+fn save(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
+    toml::to_string(value)
+        .map_err(io::Error::other)
+        .and_then(|text| write_durably(file, text.as_bytes(), 0o600))
+        .map_err(|error| ServeError::io(file, error))
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.

@@ -143,26 +143,27 @@ pub enum ServeError {
     },
     /// A member still reaches another process that runs as this node.
     #[error(
-        "{0}, so this process is a clone and has stopped. To move the node, stop the other process \
-         first. To add a node, give it its own name, certificate and an empty data directory"
-    )]
-    Duplicate(String),
-    /// The node has founded a second cluster, and rejoins the original one at its next start.
-    #[error("this node has founded a second cluster: start it again to rejoin the original one")]
-    MustRejoin,
-    /// A node outside the ring says that this node has founded a second cluster.
-    #[error(
-        "the node at {address:?} says that this node belongs to an earlier cluster, so it has stopped \
-         serving; its data is unchanged. To quarantine that data and rejoin the earlier cluster, \
-         rename {} to `rejoin`. To keep this cluster, stop the other node and delete that file",
+        "{reason}, so this data directory is a clone and will not be served. To move the node, stop \
+         the other process, then delete {}. To add a node, give it its own name, certificate and an \
+         empty data directory",
         file.display()
     )]
-    SecondCluster {
-        /// The address of the node that says so.
-        address: String,
+    Duplicate {
+        /// Which member reaches the other process, and where.
+        reason: String,
         /// The file that keeps this node from starting.
         file: PathBuf,
     },
+    /// The node has founded a second cluster, and rejoins the original one at its next start.
+    #[error("this node has founded a second cluster: start it again to rejoin the original one")]
+    MustRejoin,
+    /// The described node claims that this node has founded a second cluster, and an operator must decide.
+    #[error(
+        "{0} claims that this node belongs to an earlier cluster, so this node has stopped serving; \
+         its data is unchanged. To quarantine that data and rejoin, start it with --join HOST:PORT, \
+         naming a member that you trust. To keep its present cluster, start it once with --keep-cluster"
+    )]
+    SecondCluster(String),
     /// No member admitted this node.
     #[error("cannot join the cluster: {}", problems.join("; "))]
     NotJoined {
@@ -230,8 +231,8 @@ impl ServeError {
             | Self::Tls(_)
             | Self::WrongCertificate { .. }
             | Self::KeyIsOpen { .. }
-            | Self::Duplicate(_)
-            | Self::SecondCluster { .. }
+            | Self::Duplicate { .. }
+            | Self::SecondCluster(_)
             | Self::OtherSite { .. }
             | Self::OtherRing { .. } => 2,
             Self::Io { .. }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_client::tls::Identity;
+use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition};
 use rustls::{
     client::verify_server_name,
@@ -19,6 +20,7 @@ use tokio::{sync::watch, time::timeout};
 
 use super::Host;
 use crate::{
+    access::user::certificate_id,
     config::files::{PublicCertificate, PublicTls},
     disk::watchdog::HANGS_AFTER,
     net::address::OwnAddress,
@@ -45,6 +47,7 @@ impl HealthMonitor {
             let mut observed = self.disk_conditions();
             observed.extend(self.credential_conditions());
             observed.extend(self.front_end_conditions());
+            observed.extend(self.host.second_cluster_condition());
             log.update(&self.host.drive_node(|inner, now| {
                 inner.node.handle_host_conditions(now, observed);
                 inner.node.view().conditions()
@@ -74,11 +77,28 @@ impl HealthMonitor {
         let credentials = self.host.credentials();
         let end = credentials.expiry();
         let own = expiry(&format!("a certificate of {name}"), end.own, RENEW);
+        let has_peers = self
+            .host
+            .config()
+            .voters
+            .iter()
+            .any(|voter| voter.node != NodeId::of_name(name));
         // Peers disconnect a node whose own certificate has expired. They do not check the CA's expiry.
         let mut all = Vec::from_iter(own.map(|own| NodeCondition {
-            critical: own.kind == ConditionKind::CertificateExpired,
+            critical: has_peers && own.kind == ConditionKind::CertificateExpired,
             ..own
         }));
+        let id = credentials.chain().first().and_then(certificate_id);
+        if id.is_some_and(|id| self.host.is_node_revoked(&id)) {
+            all.push(NodeCondition {
+                kind: ConditionKind::CertificateRevoked,
+                critical: has_peers,
+                message: format!(
+                    "the certificate of {name} has been revoked: issue a new one (quorate tls node \
+                     --name {name}), then send the node SIGHUP"
+                ),
+            });
+        }
         all.extend(expiry(
             &format!("the CA certificate of {name}"),
             end.ca,

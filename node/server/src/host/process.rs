@@ -1,29 +1,57 @@
 //! What this process tells its peers about itself, and when it must stop because of what they know.
 
 use std::{
-    sync::OnceLock,
-    time::{Duration, SystemTime},
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    time::{Duration, Instant},
 };
 
-use quorate_core::cluster::lineage::{Witness, witness_of_earlier_cluster};
+use quorate_core::{
+    cluster::lineage::{Witness, witness_of_earlier_cluster},
+    message::Principal,
+};
 use quorate_ring::NodeId;
-use quorate_wire::PeerHello;
+use quorate_wire::{ConditionKind, NodeCondition, PeerHello};
+use serde::{Deserialize, Serialize};
 
 use super::Host;
 use crate::net::link::Link;
 
-/// For this long, a founder gives up its new cluster on the word of a node outside its ring. Members call a
-/// replaced node within seconds. Without a limit, any node certificate could take over a cluster.
+/// For this long after its founding, a cluster counts as young. Members call a replaced node within seconds.
 const PROBATION: Duration = Duration::from_mins(10);
+/// How long a claim remains a health condition after it was last made.
+const CLAIM_SHOWN: Duration = Duration::from_mins(1);
 
 /// This run of the node.
 pub(crate) struct Process {
     /// See [`PeerHello::process`].
     pub(crate) id: u64,
     address: String,
-    /// When this node's data directory was created, if the node is a founder.
-    founded: Option<SystemTime>,
+    founding: Founding,
+    /// The time and the witness of the last claim that has not stopped this node.
+    last_claim: Mutex<Option<(Instant, String)>>,
     eviction: OnceLock<Eviction>,
+}
+
+/// What a data directory records about the founding of its cluster.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Founding {
+    /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from 0.3.0.
+    pub(crate) at_ms: Option<u64>,
+    /// True if an operator has decided to keep this cluster, so that no [`Claim`] stops the node.
+    pub(crate) is_kept: bool,
+}
+
+/// Another node's statement that this node belongs to an earlier cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    /// The name, certificate id and socket address of that node.
+    pub(crate) witness: String,
+    /// The id of this node's data directory, if the second cluster has other members, which know it by this id.
+    pub(crate) directory: Option<String>,
+    /// The addresses through which to rejoin. Empty while the claim awaits an operator's decision.
+    pub(crate) rejoin_via: Vec<String>,
 }
 
 /// Why this process must not continue as its node.
@@ -31,17 +59,16 @@ pub(crate) struct Process {
 pub(crate) enum Eviction {
     /// A member still reaches another process of this node, and has given this reason.
     Duplicate(String),
-    /// The node at `address` is a member of an earlier cluster to which this node belongs. Unless that node
-    /// `is_trusted`, an operator must confirm its claim.
-    SecondCluster { address: String, is_trusted: bool },
+    SecondCluster(Claim),
 }
 
 impl Process {
-    pub(crate) const fn new(id: u64, address: String, founded: Option<SystemTime>) -> Self {
+    pub(crate) const fn new(id: u64, address: String, founding: Founding) -> Self {
         Self {
             id,
             address,
-            founded,
+            founding,
+            last_claim: Mutex::new(None),
             eviction: OnceLock::new(),
         }
     }
@@ -50,9 +77,15 @@ impl Process {
         self.eviction.get().cloned()
     }
 
-    fn is_on_probation(&self) -> bool {
-        let age = self.founded.and_then(|at| at.elapsed().ok());
-        age.is_some_and(|age| age < PROBATION)
+    fn is_on_probation(&self, now_ms: u64) -> bool {
+        let age = self.founding.at_ms.and_then(|at| now_ms.checked_sub(at));
+        age.is_some_and(|age| Duration::from_millis(age) < PROBATION)
+    }
+
+    fn last_claim(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+        self.last_claim
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -65,30 +98,60 @@ impl Host {
             process: self.process.id,
             address: self.process.address.clone(),
             expected_directory: directory(&self.name).and_then(|_| directory(name)),
+            life: self.inner().node.view().life(),
         }
     }
 
-    /// True if the hello of `caller` shows that this node's cluster is a second one. Stops the node, unless
-    /// the caller is outside an established cluster of several members.
-    pub(crate) fn detect_second_cluster(&self, caller: &str, hello: &PeerHello) -> bool {
+    /// True if the hello of `caller`, received `from` this address, claims that this node's cluster is a second
+    /// one. Stops the node, unless the cluster is kept, or the caller is outside an old cluster of several members.
+    pub(crate) fn detect_second_cluster(
+        &self,
+        caller: &Principal,
+        from: SocketAddr,
+        hello: &PeerHello,
+    ) -> bool {
         let me = self.inner().node.view().own_directory();
         let config = self.config();
-        let witness = hello.expected_directory.and_then(|expected| {
-            witness_of_earlier_cluster(&config, me, NodeId::of_name(caller), expected)
-        });
-        let is_trusted = match witness {
-            None => return false,
-            Some(Witness::Founder) => true,
-            Some(Witness::Outsider) => self.process.is_on_probation(),
+        let Principal {
+            name, credential, ..
+        } = caller;
+        let id = NodeId::of_name(name);
+        let expected = hello.expected_directory;
+        let Some(kind) =
+            expected.and_then(|uuid| witness_of_earlier_cluster(&config, me, id, uuid))
+        else {
+            return false;
         };
-        if is_trusted || config.voters.len() == 1 {
-            let address = hello.address.clone();
-            self.evict(Eviction::SecondCluster {
-                address,
-                is_trusted,
-            });
+        // Different names can have the same id.
+        let is_founder = kind == Witness::Founder
+            && config.member(id).is_some_and(|member| member.name == *name);
+        let is_young = self.process.is_on_probation(self.clock.now().wall_ms);
+        let is_alone = config.voters.len() == 1;
+        let witness = format!("node {name:?} (certificate {credential}) at {from}");
+        if !self.process.founding.is_kept && (is_founder || is_young || is_alone) {
+            self.evict(Eviction::SecondCluster(Claim {
+                witness,
+                directory: (!is_alone).then(|| me.uuid.to_string()),
+                // A node certificate alone must not be enough to choose this node's cluster.
+                rejoin_via: Vec::from_iter((is_founder && is_young).then(|| from.to_string())),
+            }));
+        } else {
+            *self.process.last_claim() = Some((Instant::now(), witness));
         }
         true
+    }
+
+    /// Returns a warning while this node keeps serving despite a [`Claim`].
+    pub(super) fn second_cluster_condition(&self) -> Option<NodeCondition> {
+        let (at, witness) = self.process.last_claim().clone()?;
+        let message = format!(
+            "{witness} claims that {} belongs to an earlier cluster, so two clusters may be \
+             accepting writes: stop that node or revoke its certificate, or else back up this \
+             cluster and start its nodes with empty data directories and --join",
+            self.name
+        );
+        (at.elapsed() < CLAIM_SHOWN)
+            .then(|| NodeCondition::warning(ConditionKind::SecondCluster, message))
     }
 
     /// Stops the node when the peer of `link` refuses it as a clone. Never returns.
@@ -113,6 +176,12 @@ impl Host {
     /// False once `peer` has not responded to heartbeats for a few seconds.
     pub(crate) fn has_heartbeats_of(&self, peer: NodeId) -> bool {
         self.inner().node.view().reaches(peer)
+    }
+
+    /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
+    pub(crate) fn sees_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
+        let running = self.inner().node.view().running_life(peer);
+        running.is_some_and(|life| life != hello.life)
     }
 
     /// Tells the node that a new process of `peer` was admitted.

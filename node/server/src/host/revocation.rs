@@ -64,6 +64,12 @@ impl Host {
         Ok(())
     }
 
+    /// True if the cluster or `revoked_tokens` has revoked this node certificate.
+    pub(super) fn is_node_revoked(&self, id: &CredentialId) -> bool {
+        self.access_table().rules().revoked_credentials.contains(id)
+            || self.revoked_tokens.load().contains(id)
+    }
+
     /// Replaces the credentials that this node refuses besides those that the cluster has revoked.
     pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
         let new = Arc::new(ids);

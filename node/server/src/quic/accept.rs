@@ -5,7 +5,7 @@
 //! pass, the number of connections and handshakes and their duration are bounded. The node decides what
 //! a client may do, from the [`Principal`] made here.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    incumbents::Incumbents,
+    incumbents::{Incumbents, Refusal, canonical},
     intake::{Intake, set_receive_window},
     join,
 };
@@ -91,8 +91,8 @@ enum AcceptError {
     NotAMember(String),
     #[error("the peer belongs to an earlier cluster with the same certificates")]
     EarlierCluster,
-    #[error("{0} is already running at {1}")]
-    Duplicate(String, SocketAddr),
+    #[error(transparent)]
+    Incumbent(#[from] Refusal),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
@@ -286,7 +286,8 @@ impl QuicAcceptor {
         }
         let name = &user.principal.name;
         let peer = hello.peer.as_ref();
-        if peer.is_some_and(|peer| self.host.detect_second_cluster(name, peer)) {
+        let from = canonical(connection.remote_address());
+        if peer.is_some_and(|peer| self.host.detect_second_cluster(&user.principal, from, peer)) {
             self.refuse_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
@@ -303,13 +304,12 @@ impl QuicAcceptor {
         let admit = self
             .incumbents
             .admit(&self.host, name, link.address(), connection, peer);
-        if let Err(address) = Box::pin(admit).await {
-            let refusal = AcceptError::Duplicate(name.clone(), address);
+        if let Err(refusal) = Box::pin(admit).await {
             connection.close(
-                quic_close_code(close::DUPLICATE),
+                quic_close_code(refusal.close_code()),
                 refusal.to_string().as_bytes(),
             );
-            return Err(refusal);
+            return Err(refusal.into());
         }
         // Another member may have stopped a clone meanwhile, whose messages are still in the buffers.
         if connection.close_reason().is_some() {

@@ -3,6 +3,7 @@
 //! A clone has the certificate and the data of the original, and looks like a node that has moved. So before
 //! this node reads any message of a new process, it dials the addresses at which it has known that peer. If a
 //! different process responds, the new one is refused. A restart at the same address needs no such probe.
+//! If none responds, the new process must wait until gossip no longer sees the old one through other members.
 
 use std::{
     collections::BTreeMap,
@@ -26,8 +27,7 @@ use crate::{
     net::frames::{Frames, HANDSHAKE_TIMEOUT, quic_close_code},
 };
 
-/// How long a probe waits for a peer that seems unreachable. If another member does reach the original, a
-/// clone is refused there and stops within this time.
+/// How long a probe waits for a peer that seems to be down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slow DNS must not keep peers from connecting.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,6 +38,25 @@ struct Incumbent {
     /// `None` for release 0.3.0.
     process: Option<u64>,
     address: SocketAddr,
+}
+
+/// Why a process is not admitted as the named peer.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("{0} is already running at {1}")]
+    Duplicate(String, SocketAddr),
+    #[error("another process of {0} still seems to be running; try again")]
+    Undecided(String),
+}
+
+impl Refusal {
+    /// Returns the close code, which makes the refused process either stop or retry.
+    pub(super) const fn close_code(&self) -> u32 {
+        match self {
+            Self::Duplicate(..) => close::DUPLICATE,
+            Self::Undecided(_) => close::HELLO,
+        }
+    }
 }
 
 /// The admitted processes of all peers that have connected.
@@ -59,7 +78,6 @@ impl Incumbents {
     }
 
     /// Admits the process that has connected as the peer `name`, whose address in the cluster is `listed`.
-    /// Fails with the address of another process that still runs as that peer.
     pub(super) async fn admit(
         &self,
         host: &Host,
@@ -67,7 +85,7 @@ impl Incumbents {
         listed: &str,
         connection: &Connection,
         hello: Option<&PeerHello>,
-    ) -> Result<(), SocketAddr> {
+    ) -> Result<(), Refusal> {
         let id = NodeId::of_name(name);
         let caller = Incumbent {
             process: hello.map(|hello| hello.process),
@@ -78,22 +96,29 @@ impl Incumbents {
         if is_new && known.is_none_or(|known| known.address != caller.address) {
             let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
             let mut addresses = found.unwrap_or_default();
-            if addresses.contains(&caller.address) {
-                addresses.clear();
-            }
+            // Otherwise the remaining addresses may just be unused ones of the caller's own host.
+            let has_moved =
+                known.is_some() || !(addresses.is_empty() || addresses.contains(&caller.address));
+            addresses.retain(|address| *address != caller.address);
             // The name of a pod may already lead to the clone, so the last socket address comes first.
             if let Some(known) = known {
                 addresses.retain(|address| *address != known.address);
                 addresses.insert(0, known.address);
             }
+            let is_contested =
+                || has_moved && hello.is_some_and(|hello| host.sees_other_process(id, hello));
+            let may_respond = || is_contested() || (has_moved && host.has_heartbeats_of(id));
             let probe = timeout(HANDSHAKE_TIMEOUT, self.probe(host, name, addresses));
             let running = tokio::select! {
                 biased;
                 running = probe => running.ok().flatten(),
-                () = until_unreachable(host, id) => None,
+                () = until_unreachable(may_respond) => None,
             };
             if let Some(other) = running.filter(|other| other.process != caller.process) {
-                return Err(other.address);
+                return Err(Refusal::Duplicate(name.to_owned(), other.address));
+            }
+            if running.is_none() && is_contested() {
+                return Err(Refusal::Undecided(name.to_owned()));
             }
         }
         if connection.close_reason().is_none() {
@@ -152,14 +177,14 @@ impl Incumbents {
     }
 }
 
-async fn until_unreachable(host: &Host, peer: NodeId) {
+async fn until_unreachable(may_respond: impl Fn() -> bool) {
     sleep(PROBE_TIMEOUT).await;
-    while host.has_heartbeats_of(peer) {
+    while may_respond() {
         sleep(PROBE_TIMEOUT / 10).await;
     }
 }
 
 /// A socket that listens on IPv6 reports its IPv4 peers with mapped addresses.
-const fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) const fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

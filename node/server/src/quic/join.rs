@@ -114,6 +114,15 @@ impl Joiner {
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
     pub(crate) fn join_via_any_member(&self, member: bool) -> Result<Welcome, ServeError> {
+        self.join_if(member, |_| Ok(()))
+    }
+
+    /// Like [`Self::join_via_any_member`], but skips the answers in which `check` finds a problem.
+    pub(crate) fn join_if(
+        &self,
+        member: bool,
+        check: impl Fn(&Welcome) -> Result<(), String>,
+    ) -> Result<Welcome, ServeError> {
         if self.seed_addresses.is_empty() {
             let problems = Vec::new();
             return Err(ServeError::NotJoined { problems });
@@ -126,7 +135,10 @@ impl Joiner {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
                     match self.request_join(&self.credentials, address).await {
-                        Ok((_, welcome)) => return Ok(welcome),
+                        Ok((_, welcome)) => match check(&welcome) {
+                            Ok(()) => return Ok(welcome),
+                            Err(problem) => problems.push(format!("{address}: {problem}")),
+                        },
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
                             // contains the last answers.

@@ -55,6 +55,10 @@ pub(crate) struct ServeArgs {
     /// apart. Pass it to every node, for one start only.
     #[arg(long)]
     from_snapshot: bool,
+    /// Keep this node's cluster after a claim that it belongs to an earlier one has stopped it. The
+    /// decision is stored, so later claims only cause a warning.
+    #[arg(long, conflicts_with = "join")]
+    keep_cluster: bool,
 }
 
 impl ServeArgs {
@@ -79,6 +83,7 @@ impl ServeArgs {
         config.advertise = self.advertise.or(config.advertise);
         config.bootstrap = self.bootstrap;
         config.from_snapshot = self.from_snapshot;
+        config.keep_cluster = self.keep_cluster;
         if !self.join.is_empty() {
             config.join = self.join;
         }

@@ -1,9 +1,8 @@
 //! Whole machines that are replaced, cloned, or restored from snapshots.
 
 use std::{
-    fs::{self, File},
+    fs,
     process::{Child, Stdio},
-    time::UNIX_EPOCH,
 };
 
 use quorate_harness::{Dev, copy_dir, wait_until, words};
@@ -39,50 +38,103 @@ fn snapshot(dev: &Dev, number: u16, to: &str) {
     dev.node("resume", number);
 }
 
-#[test]
-fn a_replaced_founder_rejoins_and_quarantines_what_it_has_acknowledged() {
+/// Returns a cluster of three nodes that n1 has founded alone.
+fn grown() -> Dev {
     let dev = Dev::of(1);
     put(&dev, "old", "tea");
     for name in ["n2", "n3"] {
         dev.ok(&["dev", "add"]);
         dev.change_ring(&["join", name]);
     }
-    for (key, needs_confirmation) in [("soon", false), ("late", true)] {
-        let before = id(&dev, "n1");
-        for number in 1..=3 {
-            dev.node("kill", number);
-        }
-        fs::remove_dir_all(data(&dev, 1)).unwrap();
-        fs::remove_file(dev.path("node1/node.joined")).unwrap();
-        dev.node("start", 1);
-        put(&dev, key, "milk");
-        dev.ok(&["bucket", "create", "stray"]);
-        if needs_confirmation {
-            dev.node("kill", 1);
-            let keys = File::open(data(&dev, 1).join("net.keys")).unwrap();
-            keys.set_modified(UNIX_EPOCH).unwrap();
-            dev.node("start", 1);
-        }
-        dev.node("start", 2);
-        dev.node("start", 3);
-        if needs_confirmation {
-            wait_until("n1 stops", || !dev.runs(1));
-            assert_eq!(Served::start(&dev, "node1/node.toml").exit_code(), Some(2));
-            let file = data(&dev, 1).join("rejoin");
-            fs::rename(file.with_extension("unconfirmed"), file).unwrap();
-            dev.node("start", 1);
-        }
-        wait_until("n1 has rejoined", || {
-            dev.through(1, &["get", "default", "old"]).result()
-        });
-        wait_until_rebuilt(&dev, "n1", &before);
-        assert_eq!(value(&dev, "old", "3").as_deref(), Some("tea"));
-        assert_eq!(value(&dev, key, "3"), None);
-        let buckets = dev.ok(&["bucket", "list"]).json.to_string();
-        assert!(!buckets.contains("stray"));
-        dev.ok(&["salvage", "n1", "--restore", "--all"]);
-        assert_eq!(value(&dev, key, "3").as_deref(), Some("milk"));
+    dev
+}
+
+/// Kills all three nodes, and lets successors of `founders` acknowledge a write in a second cluster.
+fn found_again(dev: &Dev, founders: &[u16]) {
+    for number in 1..=3 {
+        dev.node("kill", number);
     }
+    for &number in founders {
+        fs::remove_dir_all(data(dev, number)).unwrap();
+        fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
+        dev.node("start", number);
+    }
+    wait_until("the ring names the data directories", || {
+        dev.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+    });
+    dev.insist(&words("put default new milk"));
+    dev.insist(&words("bucket create stray"));
+}
+
+fn wait_until_rejoined(dev: &Dev, number: u16) {
+    wait_until("the node has rejoined", || {
+        dev.through(number, &words("get default old --r 1"))
+            .values()
+            == ["tea"]
+    });
+}
+
+#[test]
+fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowledged() {
+    let dev = grown();
+    let before = id(&dev, "n1");
+    found_again(&dev, &[1]);
+    dev.node("start", 2);
+    wait_until("n1 stops", || !dev.runs(1));
+    dev.node("start", 3);
+    let refusal = dev
+        .run(&words("serve --config quorate-dev/node1/node.toml"))
+        .json
+        .to_string();
+    assert!(
+        refusal.contains("(certificate ") && refusal.contains(&dev.address(2)),
+        "{refusal}"
+    );
+
+    let _n1 = Served::start(&dev, &format!("node1/node.toml --join {}", dev.address(3)));
+    wait_until_rejoined(&dev, 1);
+    wait_until_rebuilt(&dev, "n1", &before);
+    assert_eq!(value(&dev, "old", "3").as_deref(), Some("tea"));
+    assert_eq!(value(&dev, "new", "3"), None);
+    let buckets = dev.ok(&["bucket", "list"]).json.to_string();
+    assert!(!buckets.contains("stray"));
+    dev.ok(&["salvage", "n1", "--restore", "--all"]);
+    assert_eq!(value(&dev, "new", "3").as_deref(), Some("milk"));
+}
+
+#[test]
+fn a_kept_cluster_only_warns_of_further_claims() {
+    let dev = grown();
+    found_again(&dev, &[1]);
+    dev.node("start", 2);
+    wait_until("n1 stops", || !dev.runs(1));
+    for arguments in ["node1/node.toml --keep-cluster", "node1/node.toml"] {
+        let _n1 = Served::start(&dev, arguments);
+        wait_until("n1 warns", || {
+            dev.through(1, &["status"])
+                .json
+                .to_string()
+                .contains("second_cluster")
+        });
+        assert_eq!(dev.through(1, &words("get default new")).values(), ["milk"]);
+    }
+}
+
+#[test]
+fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
+    let dev = Dev::start();
+    dev.insist(&words("put default old tea --w 3"));
+    dev.wait_until_settled();
+    found_again(&dev, &[1, 2]);
+    dev.node("kill", 2);
+    fs::write(data(&dev, 2).join("founding.toml"), "at_ms = 0").unwrap();
+    dev.node("start", 2);
+    dev.node("start", 3);
+    wait_until("n2 stops", || !dev.runs(2));
+    assert_eq!(Served::start(&dev, "node2/node.toml").exit_code(), Some(2));
+    wait_until_rejoined(&dev, 1);
+    let _n2 = Served::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
+    wait_until_rejoined(&dev, 2);
 }
 
 #[test]
@@ -97,17 +149,38 @@ fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeov
     let text = text.replace(&dev.address(1), &dev.address(4));
     let lines: Vec<_> = text
         .lines()
-        .filter(|line| !line.starts_with("redis ="))
+        .filter(|line| !line.starts_with("redis =") && !line.starts_with("dev_cut_file ="))
         .collect();
-    fs::write(file, lines.join("\n")).unwrap();
+    let (cut, clone_cut) = (dev.path("cut"), dev.path("clone/cut"));
+    let setting = format!("dev_cut_file = \"{}\"\n", clone_cut.display());
+    fs::write(file, setting + &lines.join("\n")).unwrap();
     let clone = || Served::start(&dev, "clone/node.toml --http 127.0.0.1:0");
     dev.insist(&words("put default all tea --w 3"));
-    assert_eq!(clone().exit_code(), Some(2));
+
+    // The clone reaches only n3, which hears of the original only through n2.
+    fs::write(&cut, format!("{}\n{}", dev.address(1), dev.address(3))).unwrap();
+    fs::write(
+        &clone_cut,
+        format!("{}\n{}", dev.address(4), dev.address(2)),
+    )
+    .unwrap();
+    wait_until("n3 is cut off", || {
+        dev.log(3).contains("changed the simulated")
+    });
+    let waiting = clone();
+    wait_until("n3 defers the clone", || {
+        dev.log(3).contains("still seems to be running")
+    });
+    fs::remove_file(cut).unwrap();
+    fs::remove_file(clone_cut).unwrap();
+    assert_eq!(waiting.exit_code(), Some(2));
     assert_eq!(id(&dev, "n1"), before);
     assert_eq!(row(&dev, "n1")["address"], *dev.address(1));
 
-    // While the original is down, the clone is a node that has moved.
+    // While the original is down, the clone is a node that has moved, but only once an operator says so.
     dev.node("kill", 1);
+    assert_eq!(clone().exit_code(), Some(2));
+    fs::remove_file(dev.path("clone/data/refused-clone")).unwrap();
     let moved = clone();
     assert_eq!(value(&dev, "k", "3").as_deref(), Some("tea"));
     drop(moved);
