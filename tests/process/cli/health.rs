@@ -109,6 +109,7 @@ fn an_invalid_certificate_is_critical_only_if_peers_reject_it() {
     });
 
     dev.ok(&["dev", "add"]);
+    dev.insist(&words("ring stage join n2"));
     dev.change_ring(&["join", "n2"]);
     issue("--host 127.0.0.1 --expires 1s");
     has(&dev, 1, "certificate_expired", false);

@@ -44,6 +44,7 @@ fn grown() -> Dev {
     put(&dev, "old", "tea");
     for name in ["n2", "n3"] {
         dev.ok(&["dev", "add"]);
+        dev.insist(&["ring", "stage", "join", name]);
         dev.change_ring(&["join", name]);
     }
     dev
@@ -68,9 +69,8 @@ fn found_again(dev: &Dev, founders: &[u16]) {
 
 fn wait_until_rejoined(dev: &Dev, number: u16) {
     wait_until("the node has rejoined", || {
-        dev.through(number, &words("get default old --r 1"))
-            .values()
-            == ["tea"]
+        let answer = dev.through(number, &words("get default old --r 1")).json;
+        answer["siblings"][0]["value"] == "tea"
     });
 }
 
