@@ -97,3 +97,29 @@ fn a_rollback_warns_about_an_unreachable_node() {
         "{rollback:?}"
     );
 }
+
+#[test]
+fn a_rejected_patch_of_a_strong_key_names_its_limit() {
+    let dev = Dev::shared();
+    dev.insist(&words("bucket create named-limits --mode strong"));
+    let fields = |count| {
+        (0..count)
+            .map(|n: u32| (n.to_string(), 1))
+            .collect::<Value>()
+    };
+    dev.ok(&["put", "named-limits", "k", &fields(1_024).to_string()]);
+    for (limit, patch) in [
+        ("document_fields", fields(1_025)),
+        ("document_fields", json!({ "more": 1 })),
+        (
+            "document_depth",
+            (0..33).fold(json!(1), |inner, _| json!({ "a": inner })),
+        ),
+        ("field_name_bytes", json!({ "n".repeat(1_025): 1 })),
+    ] {
+        let answer = dev
+            .run(&["patch", "named-limits", "k", &patch.to_string()])
+            .json;
+        assert!(answer["error"].to_string().contains(limit), "{answer}");
+    }
+}

@@ -57,6 +57,17 @@ fn fill(story: &mut Story, bucket: &str, value: &'static str) -> Result<(), Erro
     Ok(())
 }
 
+fn fill_load(story: &mut Story, load: &BulkLoad, value: &'static str) -> Result<(), ErrorCode> {
+    for key in KEYS {
+        let put = WriteRequest {
+            guard: Some(WriteGuard::LoadTicket(load.ticket)),
+            ..write(story, &load.contents, key, value)
+        };
+        ask(story, 0, Request::Put(put))?;
+    }
+    Ok(())
+}
+
 fn get(
     story: &mut Story,
     node: usize,
@@ -119,7 +130,7 @@ fn begin(story: &mut Story, source: &str) -> BulkLoad {
 
 fn swap_in(story: &mut Story, value: &'static str) -> BucketInfo {
     let load = begin(story, value);
-    fill(story, &load.contents, value).unwrap();
+    fill_load(story, &load, value).unwrap();
     change(story, LoadChange::Swap(load.ticket)).unwrap()
 }
 
@@ -137,7 +148,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
     let context = get(story, 0, "b", "a").unwrap().context;
     let load = begin(story, "new");
     assert!(load.confirmed);
-    fill(story, &load.contents, "new").unwrap();
+    fill_load(story, &load, "new").unwrap();
     assert_eq!(fill(story, "b", "meanwhile"), Err(ErrorCode::Unavailable));
     expect_all(story, "old");
     for _ in 0..2 {
@@ -145,7 +156,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
         expect_all(story, "new");
     }
     assert_eq!(
-        fill(story, &load.contents, "late"),
+        fill_load(story, &load, "late"),
         Err(ErrorCode::UnknownBucket)
     );
     let update = WriteRequest {
@@ -209,7 +220,7 @@ fn a_load_reaches_every_read_quorum() {
     define(story, BucketChange::Set(options)).unwrap();
     cut_last_node(story, true);
     let load = begin(story, "new");
-    assert!(fill(story, &load.contents, "new").is_err());
+    assert!(fill_load(story, &load, "new").is_err());
 }
 
 fn put_guarded(story: &mut Story, bucket: &str, guard: WriteGuard) -> Result<(), ErrorCode> {
@@ -231,6 +242,10 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
     assert_eq!(
         put_guarded(story, &first.contents, lost),
         Err(ErrorCode::UnknownBucket)
+    );
+    assert_eq!(
+        fill(story, &second.contents, "no ticket"),
+        Err(ErrorCode::InvalidArgument)
     );
     put_guarded(story, &second.contents, owned).unwrap();
     change(story, LoadChange::Swap(second.ticket)).unwrap();
@@ -271,7 +286,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
     assert_eq!(first.contents, again.contents);
     assert_ne!(first.contents, other.contents);
     assert_eq!(
-        fill(story, &first.contents, "one"),
+        fill_load(story, &first, "one"),
         Err(ErrorCode::UnknownBucket)
     );
     assert_eq!(
@@ -286,7 +301,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
 fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
     let mut story = with_old_contents(6_105, 0, 3);
     let load = begin(&mut story, "new");
-    fill(&mut story, &load.contents, "new").unwrap();
+    fill_load(&mut story, &load, "new").unwrap();
     for _ in 0..2 {
         story.wait(15_000);
         change(&mut story, LoadChange::Renew(load.ticket)).unwrap();
@@ -302,7 +317,7 @@ fn hidden_contents_move_with_the_ring() {
     let mut story = with_old_contents(6_106, 2, 1);
     let old = swap_in(&mut story, "first").kept()[0].contents.clone();
     let load = begin(&mut story, "second");
-    fill(&mut story, &load.contents, "second").unwrap();
+    fill_load(&mut story, &load, "second").unwrap();
     let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Join, 6), (Stage::Leave, 4)]);
     story.ring(0, commit(&digest)).unwrap();
     story.wait_until_settled();
@@ -320,7 +335,7 @@ fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
     for end in ["abandon", "cancel", "swap"] {
         let mut story = with_old_contents(6_107, 1, 3);
         let load = begin(&mut story, "new");
-        fill(&mut story, &load.contents, "new").unwrap();
+        fill_load(&mut story, &load, "new").unwrap();
         let digest = story.stage(0, &[(Stage::Join, 5)]);
         story.ring(0, commit(&digest)).unwrap();
         story.world.crash(5, None);
@@ -355,7 +370,7 @@ fn an_abandoned_load_gives_its_space_back_after_all_nodes_have_crashed() {
     };
     let mut story = with_old_contents(6_108, 0, 3);
     let load = begin(&mut story, "new");
-    fill(&mut story, &load.contents, "new").unwrap();
+    fill_load(&mut story, &load, "new").unwrap();
     story.wait(1_000);
     for node in 0..5 {
         story.world.crash(node, None);

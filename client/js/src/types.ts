@@ -202,6 +202,8 @@ export interface Got {
   version: number | undefined;
   /** Of a document: concurrent values that it does not show, as in `{ "/city": ["Bergen"] }`. */
   conflicts: Record<string, Json[]>;
+  /** How many more fields have conflicts. To see them, resolve those in `conflicts` and read again. */
+  omittedConflicts: number;
 }
 
 export interface Name {
@@ -218,6 +220,8 @@ export interface Written {
   context: string;
   /** The values of other writers that stand beside this write. For a document, the merged one. */
   others: Buffer[];
+  /** True if the response had no room for `others`. They and `context` are then empty, so read first. */
+  valuesOmitted: boolean;
   /** The new version of a strong key. */
   version: number | undefined;
   /** The nodes that had the write on disk before the answer. */

@@ -15,6 +15,7 @@ interface SiblingJson extends BytesJson<"value"> {
   written_at: string;
   expires_at?: string;
   content_type?: string;
+  omitted_conflicts?: number;
 }
 
 export interface KeyJson extends BytesJson<"key" | "sort"> {
@@ -28,6 +29,7 @@ export interface KeyJson extends BytesJson<"key" | "sort"> {
 export interface WrittenJson extends KeyJson {
   context: string;
   durable_on: string[];
+  values_omitted?: true;
   op_id: string;
 }
 
@@ -82,7 +84,8 @@ export function gotOf(json: KeyJson): Got {
     }));
   const values = siblings.map((sibling) => sibling.value);
   const { context, version, conflicts = {} } = json;
-  return { values, siblings, context: context ?? "", version, conflicts };
+  const omittedConflicts = json.siblings[0]?.omitted_conflicts ?? 0;
+  return { values, siblings, context: context ?? "", version, conflicts, omittedConflicts };
 }
 
 /**
@@ -110,7 +113,8 @@ export function writtenOf(json: WrittenJson): Written {
   // The node's context covers all values of the key. A write with it would replace values never read.
   // That of a strong key is only a condition.
   const context = others.length > 0 && json.version === undefined ? "" : json.context;
-  return { context, others, version: json.version, durableOn: json.durable_on, opId: json.op_id };
+  const { version, values_omitted: valuesOmitted = false } = json;
+  return { context, others, valuesOmitted, version, durableOn: json.durable_on, opId: json.op_id };
 }
 
 export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {

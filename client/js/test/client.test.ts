@@ -43,6 +43,7 @@ describe("a client", { timeout: 900_000 }, () => {
       context: "",
       version: undefined,
       conflicts: {},
+      omittedConflicts: 0,
     });
     await db.put("default", "k", "b", { w: 3 });
     assert.deepEqual((await db.put("default", "k", "a")).others.map(String), ["b"]);
@@ -74,6 +75,21 @@ describe("a client", { timeout: 900_000 }, () => {
     await db.patchMany("documents", [["hidden", { n: 2n ** 64n }]]);
     await db.patch("documents", "hidden", '{"n":{}}', { context: "" });
     assert.deepEqual((await db.get("documents", "hidden")).conflicts, { "/n": [2n ** 64n] });
+  });
+
+  it("says when a response is shortened", async () => {
+    for (const value of [1, 2]) {
+      const fields = Object.fromEntries(Array.from({ length: 200 }, (_, n) => [n, value]));
+      await db.patch("documents", "long", { ["~".repeat(1_000)]: fields }, { context: "", w: 3 });
+    }
+    assert.equal((await db.get("documents", "long")).omittedConflicts, 70);
+
+    await db.putBucket("large", { w: 3 });
+    const entries = ["a", "b", "c", "d"].map((key) => [key, "v"] as const);
+    // JSON writes each of these bytes as six.
+    for (const [key] of entries) await db.put("large", key, Buffer.alloc(1_000_000, 1), { timeout: 60_000 });
+    const results = await db.putMany("large", entries, { timeout: 60_000 });
+    assert.ok(results.some((it) => !(it instanceof Error) && it.valuesOmitted && it.context === ""));
   });
 
   it("keeps nulls and the text of numbers when it edits a document", async () => {

@@ -61,6 +61,19 @@ def test_conflicts_keep_their_digits(db: Client, key: str) -> None:
     assert db.get("documents", key).conflicts == {"/n": [Decimal(PI)]}
 
 
+def test_shortened_responses_say_so(db: Client, key: str) -> None:
+    for value in (1, 2):
+        db.patch("documents", key, {"~" * 1000: {str(n): value for n in range(200)}}, context=None, w=3)
+    got = db.get("documents", key)
+    assert (len(got.conflicts), got.omitted_conflicts) == (130, 70)
+
+    keys = [f"{key}{n}" for n in range(4)]
+    for name in keys:
+        db.put("default", name, b"\x01" * 1_000_000, w=3, timeout=60)  # JSON writes each byte as six.
+    results = db.put_many("default", dict.fromkeys(keys, "v"), timeout=60)
+    assert {it.context for it in results if not isinstance(it, Exception) and it.values_omitted} == {None}
+
+
 def test_what_json_cannot_hold_is_refused_with_its_place(db: Client, key: str) -> None:
     circle: list[object] = []
     circle.append(circle)

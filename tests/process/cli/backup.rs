@@ -332,6 +332,9 @@ fn a_base_backup_supplies_revocations_but_no_outdated_values() {
     }
     let restored = new.run(&["restore", next.to_str().unwrap()]);
     assert_eq!(restored.json["damaged"][0]["key"], "k");
+    let lost = old.run(&words("restore next --bucket default --key other"));
+    assert_eq!(lost.json["damaged"][0]["key"], "other");
+    assert_eq!(lost.json["buckets"][0]["missing"], json!([]));
     assert!(export(&new, "default").is_empty());
     let rules = new.ok(&words("access list")).json;
     assert_eq!(rules["revoked_users"], json!(["thief"]));

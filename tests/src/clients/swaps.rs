@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_wire::{
     BucketChange, BucketOptions, GetRequest, IndexInfo, KeysRequest, Mode, Request, Response,
-    TermKind, Update, WriteRequest,
+    TermKind, Update, WriteGuard, WriteRequest,
     bulk_load::{BulkLoad, LoadChange},
 };
 
@@ -186,7 +186,13 @@ impl World {
     }
 
     fn put_for_swaps(&mut self, bucket: String, key: &'static str) -> Request {
+        let load = self
+            .swaps
+            .load
+            .as_ref()
+            .filter(|load| load.contents == bucket);
         let mut write = WriteRequest {
+            guard: load.map(|load| WriteGuard::LoadTicket(load.ticket)),
             value: Some(self.swaps.oracle.value_for(&bucket)),
             update: if self.swaps.oracle.has_counters() {
                 Update::Increment

@@ -40,6 +40,8 @@ class Got:
     """In strong buckets: a number that rises with each change."""
     conflicts: dict[str, list[Any]] = field(default_factory=dict)
     """Of a document: concurrent values that it does not show, by their field, as in {"/city": ["Bergen"]}."""
+    omitted_conflicts: int = 0
+    """How many more fields have conflicts. To see them, resolve those in `conflicts` and read again."""
 
     def __bool__(self) -> bool:
         return bool(self.siblings)
@@ -78,6 +80,8 @@ class Written:
     durable_on: list[str]
     """The nodes that had the write on disk before the answer."""
     op_id: str
+    values_omitted: bool = False
+    """True if the response had no room for the key's other values. `context` is then None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +120,9 @@ def got_of(json: Json, key: str = "") -> Got:
     siblings = [sibling_of(sibling) for sibling in json["siblings"] if not sibling.get("tombstone")]
     key = name_of(json, "key") or key
     conflicts = json.get("conflicts", {})
-    return Got(key, name_of(json, "sort"), siblings, json.get("context"), json.get("version"), conflicts)
+    omitted = sum(sibling.get("omitted_conflicts", 0) for sibling in json["siblings"])
+    context = json.get("context") or None
+    return Got(key, name_of(json, "sort"), siblings, context, json.get("version"), conflicts, omitted)
 
 
 def written_of(json: Json) -> Written:
@@ -125,4 +131,6 @@ def written_of(json: Json) -> Written:
     has_others = version is None and any(
         sibling["op_id"] != op_id and not sibling.get("tombstone") for sibling in json["siblings"]
     )
-    return Written(None if has_others else json["context"], version, json["durable_on"], op_id)
+    omitted = json.get("values_omitted", False)
+    context = None if has_others or omitted else json["context"]
+    return Written(context, version, json["durable_on"], op_id, omitted)

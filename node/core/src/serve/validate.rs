@@ -125,10 +125,12 @@ pub(crate) fn validate(
         .cluster
         .catalogue
         .check_writable(&request.bucket, &bucket)?
-        && bucket.info.site_count() > 1
     {
-        // Every site serves the loaded contents from the swap on.
-        request.sites = Some(Sites::All);
+        require_ticket(cx, request, arrival)?;
+        if bucket.info.site_count() > 1 {
+            // Every site serves the loaded contents from the swap on.
+            request.sites = Some(Sites::All);
+        }
     }
     let guard = request.guard;
     cx.cluster.catalogue.check_guard(&bucket, guard)?;
@@ -197,6 +199,22 @@ pub(crate) fn validate(
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
     }
+}
+
+/// Rejects a client's write to the contents of an open load if it has no ticket.
+fn require_ticket(cx: &Cx<'_>, request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorBody> {
+    // A node that has yet to learn the cluster version removes the ticket when it forwards a write.
+    if matches!(arrival, Arrival::Forwarded { .. })
+        || matches!(request.guard, Some(WriteGuard::LoadTicket(_)))
+        || !gate::LOAD_TICKETS.is_open(cx.cluster.version())
+    {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "a write to {:?} needs the ticket of its bulk load; nothing was applied. Use `quorate import \
+         --swap` or the Rust library, of release 0.4 or later",
+        request.bucket
+    )))
 }
 
 /// Returns the error for a context from other contents of the bucket. A condition on it has simply failed.

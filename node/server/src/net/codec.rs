@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_core::message::{Message, batch};
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, Version, frame::kind};
 
 use super::{
     buffers::Buffers,
@@ -34,16 +34,7 @@ impl ClientBatch {
             if matches!(response, Response::Written(_)) {
                 return;
             }
-            if let Response::Got(got) = response
-                && got
-                    .siblings
-                    .iter()
-                    .any(|version| version.omitted_conflicts > 0)
-            {
-                let text = "the document has too many conflicts for one response; use a client of release 0.4 \
-                    or later";
-                *response = Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, text));
-            }
+            reject_omitted_conflicts(response);
         }
         let count = |limit| metrics.count_limit_reached(limit);
         Buffers::fit_response(
@@ -63,6 +54,18 @@ impl ClientBatch {
             held if held < pool.max() => usize::MAX,
             held => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(held),
         }
+    }
+}
+
+/// Replaces the result of a get, a query or a feed with an error if it omits conflicts.
+fn reject_omitted_conflicts(response: &mut Response) {
+    let omits = |siblings: &[Version]| siblings.iter().any(|it| it.omitted_conflicts > 0);
+    if matches!(response, Response::Got(got) if omits(&got.siblings))
+        || matches!(response, Response::Found(page) if page.items.iter().any(|it| omits(&it.siblings)))
+        || matches!(response, Response::Changes(page) if page.changes.iter().any(|it| omits(&it.siblings)))
+    {
+        let text = "a document has too many conflicts for one response; use a client of release 0.4 or later";
+        *response = Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, text));
     }
 }
 
@@ -119,4 +122,48 @@ pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> 
         }
         Vec::new()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_wire::{FeedReply, FoundItem, GetReply, QueryReply};
+
+    use super::*;
+
+    fn reads(omitted_conflicts: u32) -> [Response; 3] {
+        let siblings = vec![Version {
+            omitted_conflicts,
+            ..Version::default()
+        }];
+        let item = FoundItem {
+            siblings: siblings.clone(),
+            ..FoundItem::default()
+        };
+        let items = vec![FoundItem::default(), item];
+        [
+            Response::Got(GetReply {
+                siblings,
+                ..GetReply::default()
+            }),
+            Response::Changes(FeedReply {
+                changes: items.clone(),
+                ..FeedReply::default()
+            }),
+            Response::Found(QueryReply {
+                items,
+                ..QueryReply::default()
+            }),
+        ]
+    }
+
+    #[test]
+    fn an_old_client_reads_all_conflicts_or_gets_an_error() {
+        let mut complete = reads(0);
+        complete.iter_mut().for_each(reject_omitted_conflicts);
+        assert_eq!(complete, reads(0));
+        for mut response in reads(1) {
+            reject_omitted_conflicts(&mut response);
+            assert!(matches!(response, Response::Error(_)), "{response:?}");
+        }
+    }
 }

@@ -478,7 +478,12 @@ impl BucketCopy {
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
         let earlier = self.earlier.iter().flat_map(|chain| chain.known(name));
-        let mut writer = BucketWriter::new(&self.folder, &mut manifest, earlier);
+        let mut writer = BucketWriter::new(
+            &self.folder,
+            &mut manifest,
+            (*self.earlier).as_ref(),
+            earlier,
+        );
         while let Some(page) = pages.blocking_recv() {
             writer.take(page)?;
         }

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Stdio};
 use quorate_harness::{
     Dev, ended,
     output::{export, printed},
-    signal, wait_until, words,
+    signal, spawn, wait_until, words,
 };
 use serde_json::json;
 
@@ -433,4 +433,35 @@ fn a_document_larger_than_any_write_is_imported_and_restored() {
     let restored: serde_json::Value =
         serde_json::from_str(&printed(dev, "get restored big --value")).unwrap();
     assert!(line(restored) == whole);
+}
+
+#[test]
+fn a_backup_fails_if_its_base_becomes_unreadable_and_is_right_when_resumed() {
+    let dev = Dev::of(1);
+    for line in [
+        "bucket create last --feed 1h",
+        "put last kept v",
+        "put last gone v",
+        "backup base",
+        "delete last gone",
+    ] {
+        dev.ok(&words(line));
+    }
+    let [index, hidden, next] =
+        ["base/last.1.keys.gz", "hidden", "next"].map(|name| dev.dir.path().join(name));
+    let backup = words("backup next --since base");
+    wait_until("the index disappears between its check and its use", || {
+        let _ = fs::remove_dir_all(&next);
+        let mut child = spawn(&mut dev.command(&backup));
+        while !next.join("unfinished.json").exists() && child.try_wait().unwrap().is_none() {
+            std::thread::yield_now();
+        }
+        fs::rename(&index, &hidden).unwrap();
+        let ended = ended(&child.wait_with_output().unwrap());
+        fs::rename(&hidden, &index).unwrap();
+        ended.exit == 1 && ended.json.to_string().contains("its base cannot be read")
+    });
+    dev.ok(&backup);
+    dev.ok(&words("restore next --bucket last --as copy"));
+    assert_eq!(export(&dev, "copy"), export(&dev, "last"));
 }

@@ -7,7 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_harness::{Dev, output::lines, spawn, words};
+use quorate_harness::{
+    Dev,
+    output::{export, lines},
+    spawn, words,
+};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Value, json};
@@ -167,4 +171,80 @@ fn killed_exports_feeds_and_maintenance_commands_can_be_repeated_after_changes()
     }
     apply(&mut mirror, lines(&dev, feed));
     assert_eq!(mirror, expected);
+}
+
+#[test]
+fn imports_of_different_counts_never_add_up_silently() {
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create counts --mode counter"));
+    let counts = [5, 7];
+    for count in counts {
+        write_input(&dev, "counter", count, false);
+        fs::rename(
+            dev.dir.path().join("in"),
+            dev.dir.path().join(format!("in{count}")),
+        )
+        .unwrap();
+    }
+    write_input(&dev, "counter", 1, false);
+    for _ in 0..3 {
+        dev.ok(&words("import counts in"));
+        let both = counts.map(|count| {
+            let mut import = dev.command(&["import", "counts", &format!("in{count}")]);
+            spawn(import.env(
+                "XDG_STATE_HOME",
+                dev.dir.path().join(format!("state{count}")),
+            ))
+        });
+        let both = both.map(|child| child.wait_with_output().unwrap());
+        let has_sum = exported(&dev, "counts")
+            .values()
+            .any(|values| *values == ["12"]);
+        assert!(!has_sum || both.iter().any(|one| !one.status.success()));
+    }
+}
+
+#[test]
+fn a_killed_import_of_a_snapshot_is_complete_when_repeated_after_changes() {
+    let dev = Dev::of(1);
+    let mut rng = Pcg64Mcg::seed_from_u64(3);
+    let snapshot = include_bytes!("../../../../node/redis/snapshots/valkey-9.1.rdb");
+    fs::write(dev.dir.path().join("dump.rdb"), snapshot).unwrap();
+    dev.ok(&words("bucket create whole --mode lww"));
+    let began = Instant::now();
+    let whole = dev.run(&words("import whole dump.rdb"));
+    let took = began.elapsed();
+    let expected = export(&dev, "whole");
+    assert!(expected.len() > 2);
+    for bucket in ["a", "b", "c"] {
+        dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
+        let import = format!("import {bucket} dump.rdb");
+        kill_after(&dev, &import, took.mul_f64(rng.random_range(0.2..1.2)));
+        dev.ok(&["put", bucket, "hash:small", "changed"]);
+        assert_eq!(dev.run(&words(&import)).exit, whole.exit);
+        assert!(export(&dev, bucket) == expected);
+    }
+}
+
+#[test]
+fn a_killed_delete_of_items_is_complete_when_repeated_after_changes() {
+    let dev = Dev::of(1);
+    let mut rng = Pcg64Mcg::seed_from_u64(4);
+    dev.ok(&words("bucket create orders --sorted"));
+    let items = (0..KEYS).map(|n| json!({ "user": "anna", "id": format!("a{n}") }).to_string());
+    fs::write(
+        dev.dir.path().join("in"),
+        items.collect::<Vec<_>>().join("\n"),
+    )
+    .unwrap();
+    dev.ok(&words("put orders anna --sort b kept"));
+    let expected = export(&dev, "orders");
+    let delete = "items orders anna --prefix a --delete";
+    for _ in 0..3 {
+        let took = time(&dev, "import orders in --key user --sort id");
+        kill_after(&dev, delete, took.mul_f64(rng.random_range(0.2..1.2)));
+        dev.ok(&words("put orders anna --sort a0 again"));
+        dev.ok(&words(delete));
+        assert_eq!(export(&dev, "orders"), expected);
+    }
 }

@@ -54,6 +54,11 @@ fn write_randomly(web: &HttpClient, rng: &mut Pcg64Mcg, mode: &str, key: u32) {
     let mut document = random_object(rng, 2);
     if key == 0 {
         document.extend((0..900).map(|_| (rng.random::<u32>().to_string(), json!(0))));
+    } else if key == 1 {
+        // The conflicts of these fields exceed the limit of a response.
+        let value = rng.random::<u32>();
+        let fields = (0..400).map(|field| (field.to_string(), value));
+        document.insert("\u{1}".repeat(1_000), fields.collect());
     }
     let document = Value::from(document).to_string();
     let bytes: Vec<u8> = (0..rng.random_range(0..64)).map(|_| rng.random()).collect();
@@ -101,6 +106,7 @@ fn whatever_merges_produce_is_backed_up_and_restored() {
     }
     let expected = contents(&dev);
     assert!(expected.iter().all(|lines| lines.len() == 8));
+    assert!(expected[1].iter().any(|line| line.len() > 2_000_000));
     assert!(
         expected[1]
             .iter()
@@ -145,6 +151,7 @@ fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
     assert!(expected[1][20].len() > 2_000_000);
     for line in [
         "backup b",
+        "backup verify b",
         "bucket drop document --yes",
         "bucket drop siblings --yes",
         "restore b",

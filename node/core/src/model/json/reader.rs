@@ -123,7 +123,7 @@ impl Reader<'_> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(E::custom(format!(
-                "the JSON is more than {DEPTH_MAX} levels deep"
+                "the JSON is more than {DEPTH_MAX} levels deep (limit document_depth)"
             )));
         }
         Ok(())
@@ -165,7 +165,7 @@ fn unescape_name<E: Error>(quoted: &RawValue) -> Result<Cow<'_, str>, E> {
     };
     if name.len() > NAME_BYTES_MAX {
         return Err(E::custom(format!(
-            "a field name has more than {NAME_BYTES_MAX} bytes"
+            "a field name has more than {NAME_BYTES_MAX} bytes (limit field_name_bytes)"
         )));
     }
     Ok(name)
@@ -205,7 +205,7 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
                 Err(Error::custom(REPEATED_NAME))
             } else if reader.fields > reader.fields_max {
                 Err(Error::custom(format!(
-                    "the JSON has more than {} fields",
+                    "the JSON has more than {} fields (limit document_fields)",
                     reader.fields_max
                 )))
             } else {

@@ -710,13 +710,15 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         ),
         OpRefusal::TooManyFields => (
             ErrorCode::InvalidArgument,
-            format!("key {key} would have more than {FIELDS_MAX} fields; nothing was applied"),
+            format!(
+                "key {key} would have more than {FIELDS_MAX} fields (limit document_fields); nothing was applied"
+            ),
         ),
         OpRefusal::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(
-                "the value of key {key} would exceed the bucket's maximum size; nothing was \
-                 applied"
+                "the value of key {key} would exceed the bucket's maximum size (limit value_bytes_max); \
+                 nothing was applied"
             ),
         ),
     };

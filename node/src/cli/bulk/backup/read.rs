@@ -9,7 +9,7 @@ use std::{
     io::{self, BufRead as _, BufReader, Cursor, Read},
     iter,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -68,7 +68,7 @@ impl ChainArgs {
         let below = BackupChain::below(&folder, &manifest, &self.base)?;
         let mut layers = vec![(folder, manifest)];
         layers.extend(below.into_iter().flat_map(|chain| chain.layers));
-        Ok(BackupChain { layers })
+        Ok(BackupChain::new(layers))
     }
 }
 
@@ -110,6 +110,8 @@ struct KeySummaryLine {
 #[derive(Debug)]
 pub(super) struct BackupChain {
     pub(super) layers: Vec<(Folder, Manifest)>,
+    /// The first failure to read an index file in [`Self::known`], on any thread.
+    index_failure: OnceLock<Failure>,
 }
 
 /// The damage that was found in the files of a bucket.
@@ -122,6 +124,13 @@ pub(super) struct BackupDamage {
 }
 
 impl BackupChain {
+    const fn new(layers: Vec<(Folder, Manifest)>) -> Self {
+        Self {
+            layers,
+            index_failure: OnceLock::new(),
+        }
+    }
+
     /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
     /// or else is beside its successor.
     pub(super) fn below(
@@ -142,7 +151,7 @@ impl BackupChain {
                 .last()
                 .map_or((folder, manifest), |last| (&last.0, &last.1));
             let Some(since) = &manifest.since else {
-                return Ok((!layers.is_empty()).then_some(Self { layers }));
+                return Ok((!layers.is_empty()).then(|| Self::new(layers)));
             };
             if !seen.insert(since.id.clone()) {
                 let message = format!(
@@ -180,6 +189,8 @@ impl BackupChain {
     }
 
     /// Returns the newest index entry of each key of a bucket, sorted by ring token and key.
+    ///
+    /// An unreadable index file is skipped, so call [`Self::check_known`] before saving any result.
     pub(super) fn known<'a>(
         &'a self,
         bucket: &'a str,
@@ -188,12 +199,25 @@ impl BackupChain {
             let files = &part.files;
             let blocks = files
                 .iter()
-                .filter_map(move |pair| index_file(folder, pair))
+                .filter_map(move |pair| {
+                    index_file(folder, pair)
+                        .map_err(|failure| self.index_failure.get_or_init(|| failure))
+                        .ok()
+                })
                 .flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
             keys.map(move |(key, known)| Some((manifest.position(bucket, key), known)))
         });
         newest(layers.collect(), |known| known)
+    }
+
+    /// Fails if any iterator from [`Self::known`] has skipped an index file.
+    pub(super) fn check_known(&self) -> Result<(), Failure> {
+        self.index_failure.get().map_or(Ok(()), |failure| {
+            let message =
+                format!("the backup is unfinished, because its base cannot be read: {failure}");
+            Err(Failure::new(ErrorCode::Internal, message))
+        })
     }
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
@@ -311,16 +335,19 @@ fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
 }
 
 /// Returns a compressed index file, if its hash is right.
-fn index_file(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
-    let bytes = folder
-        .read(&pair.keys_file(), INDEX_FILE_BYTES_MAX)
-        .ok()??;
-    has_hash(&bytes, &pair.keys_blake3).then(|| bytes.into())
+fn index_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
+    let file = pair.keys_file();
+    let bytes = folder.read(&file, INDEX_FILE_BYTES_MAX)?;
+    let intact = bytes.filter(|bytes| has_hash(bytes, &pair.keys_blake3));
+    intact.map(Bytes::from).ok_or_else(|| {
+        let message = format!("{} is damaged or missing", folder.at(&file));
+        Failure::new(ErrorCode::Internal, message)
+    })
 }
 
 /// Returns a compressed index file, if it also lists as many keys as the manifest says, and no block twice.
 fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
-    let index = index_file(folder, pair)?;
+    let index = index_file(folder, pair).ok()?;
     let mut left = pair.records;
     let mut last = None;
     for (at, keys) in blocks(index.clone()) {

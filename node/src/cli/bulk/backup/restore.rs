@@ -547,9 +547,17 @@ impl RestoreArgs {
         if let Some(apply) = &apply {
             still_exists(&apply.client, &apply.bucket).await?;
         }
-        sum.take(damage.into_inner());
         sum.unreadable(goal.part, |key| selection.takes(key));
-        counts.missing = selection.missing();
+        let damage = damage.into_inner();
+        for key in selection.missing() {
+            if damage.unnamed == 0 {
+                counts.missing.push(key);
+            } else {
+                // The key may be among those whose names are lost.
+                sum.count_damaged(&settings.name, key);
+            }
+        }
+        sum.take(damage);
         Ok(counts)
     }
 

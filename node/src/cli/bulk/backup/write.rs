@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     folder::Folder,
     manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode_name},
-    read::{DELETED, KeySummary},
+    read::{BackupChain, DELETED, KeySummary},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, ValuePage},
@@ -51,6 +51,7 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>
     folder: &'a Folder,
     tag: String,
     manifest: &'a mut Manifest,
+    base: Option<&'a BackupChain>,
     /// This bucket's index entries in the base backups, sorted by ring token and key.
     earlier: Peekable<I>,
     /// The last key that the bucket's listing has returned so far.
@@ -66,11 +67,17 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>
 }
 
 impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
-    pub(super) fn new(folder: &'a Folder, manifest: &'a mut Manifest, earlier: I) -> Self {
+    pub(super) fn new(
+        folder: &'a Folder,
+        manifest: &'a mut Manifest,
+        base: Option<&'a BackupChain>,
+        earlier: I,
+    ) -> Self {
         let mut writer = Self {
             folder,
             tag: folder.tag(),
             manifest,
+            base,
             earlier: earlier.peekable(),
             last: Name::default(),
             lines: Vec::new(),
@@ -137,16 +144,19 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             part.bytes = part.bytes.saturating_add(outline.bytes);
             self.last = key;
         }
+        if page.cursor.is_none() {
+            self.delete_before(None)?;
+        }
+        // Without all keys of the base, the deletion markers are wrong. A resumed backup would keep them
+        // if the manifest listed their file.
+        self.base.map_or(Ok(()), BackupChain::check_known)?;
         match page.cursor {
             Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_TIME => {
                 self.began = Instant::now();
                 self.end_file(Some(&cursor))
             }
             Some(_) => Ok(()),
-            None => {
-                self.delete_before(None)?;
-                self.end_file(None)
-            }
+            None => self.end_file(None),
         }
     }
 

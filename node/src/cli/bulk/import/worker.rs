@@ -10,11 +10,7 @@
 //! In a bucket with a time to live, each import uses new operation ids: a write that the node
 //! recognises as a repeat would not renew the value.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
@@ -29,14 +25,12 @@ use crate::cli::{
         tally::BulkTally,
     },
     failure::Failure,
-    terminal::{output::note, quoting::show_name},
+    terminal::quoting::show_name,
 };
 
 /// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
 /// import wrote and that were overwritten since.
 const POSTPONED_KIB: usize = 16 << 10;
-/// The most imports that are assumed to run at once. A higher multiple of a count is from clients.
-const IMPORTS_MAX: i128 = 4;
 
 /// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
@@ -86,7 +80,6 @@ pub(super) struct ImportWorker {
     tally: Arc<BulkTally>,
     batchers: Batchers,
     postponed_room: Semaphore,
-    count_warning: Once,
 }
 
 impl ImportWorker {
@@ -131,7 +124,6 @@ impl ImportWorker {
             tally,
             batchers,
             postponed_room: Semaphore::new(POSTPONED_KIB),
-            count_warning: Once::new(),
         }
     }
 
@@ -239,7 +231,7 @@ impl ImportWorker {
             .await
     }
 
-    /// Fails if a counter is a multiple of its line's count. Setting a counter takes a delete and an
+    /// Fails if a counter differs from its line's count. Setting a counter takes a delete and an
     /// increment, so the counts of concurrent imports on different machines add up.
     async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
@@ -258,19 +250,13 @@ impl ImportWorker {
             .first()
             .and_then(|live| parse(live.value.as_ref()?));
         if let Some((found, wanted)) = found.zip(wanted)
-            && found.checked_rem(wanted) == Some(0)
-            && (2..=IMPORTS_MAX).contains(&(found / wanted))
+            && found != wanted
         {
             let message = format!(
-                "the counter was set to {wanted} but is now {found}; if another import is running, \
-                 repeat this one afterwards"
+                "the counter was set to {wanted} but is now {found}, because a client or another import \
+                 has changed it; if that is not intended, repeat this import afterwards"
             );
-            if wanted.unsigned_abs() > 1 {
-                return Err(Failure::new(ErrorCode::Conflict, message));
-            }
-            // Any increment by a client makes a multiple of 1.
-            self.count_warning
-                .call_once(|| note(&format!("warning: line {}: {message}", line.number)));
+            return Err(Failure::new(ErrorCode::Conflict, message));
         }
         Ok(())
     }
@@ -302,7 +288,9 @@ impl ImportWorker {
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
                     // Since an earlier import, a client may have added a sibling or an expiry time.
-                    let ours = matches!(&written.siblings[..], [only]
+                    // A shortened response leaves such a sibling out.
+                    let ours = written.unread_context.is_none()
+                        && matches!(&written.siblings[..], [only]
                         if only.op_id == op.as_bytes()[..]
                             && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
