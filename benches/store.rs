@@ -9,7 +9,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate_core::storage::{Command, Table, Ticket, Write};
 use quorate_store::{
-    Bounds, Durability, Engine, FjallEngine, FjallOptions, MemoryEngine, Persist, Worker,
+    Bounds, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, Worker,
     fdatasync_probe,
 };
 
@@ -56,8 +56,8 @@ fn commits<E: Engine>(c: &mut Criterion, name: &str, engine: E, durability: Dura
     }
 }
 
-fn open(dir: &tempfile::TempDir) -> FjallEngine {
-    FjallEngine::open(dir.path(), FjallOptions::default())
+fn open(dir: &tempfile::TempDir) -> DiskEngine {
+    DiskEngine::open(dir.path(), DiskOptions::default())
         .expect("a fresh directory opens")
         .0
 }

@@ -1,7 +1,8 @@
-//! Tries the engine with as many SSTables as a large node has, and with many buckets.
+//! Tries an engine (by default fjall) with as many SSTables as a large node has, and with many buckets.
 //!
 //! ```text
 //! cargo run --release -p quorate-store --example engine_trial -- tables 1000 2000 4000 8000
+//! cargo run --release -p quorate-store --features rocksdb --example engine_trial -- rocksdb tables 30000
 //! cargo run --release -p quorate-store --example engine_trial -- buckets 1 100
 //! cargo run --release -p quorate-store --example engine_trial -- load 1024
 //! ```
@@ -27,7 +28,7 @@ use quorate_core::{
     model::key::successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
-use quorate_store::{Bounds, Engine as _, FjallEngine, FjallOptions, FjallReader, Persist};
+use quorate_store::{Bounds, DiskEngine, DiskOptions, DiskReader, Engine as _, Persist};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
@@ -42,25 +43,33 @@ const DEEP_COMPACTIONS: usize = 3;
 const TRIAL_MAX: Duration = Duration::from_mins(1);
 
 fn main() -> Outcome {
-    let mut arguments = env::args().skip(1);
+    let mut arguments = env::args().skip(1).peekable();
+    let engine = arguments.peek().and_then(|name| name.parse().ok());
+    arguments.next_if(|_| engine.is_some());
+    let options = DiskOptions {
+        engine,
+        ..DiskOptions::default()
+    };
     let trial = match arguments.next().as_deref() {
         Some("tables") => tables,
         Some("buckets") => buckets,
         Some("load") => load,
-        _ => return Err("usage: engine_trial tables|buckets|load NUMBER...".into()),
+        _ => {
+            return Err("usage: engine_trial [fjall|rocksdb] tables|buckets|load NUMBER...".into());
+        }
     };
-    arguments.try_for_each(|number| trial(number.parse::<u64>()?.max(1)))
+    arguments.try_for_each(|number| trial(options, number.parse::<u64>()?.max(1)))
 }
 
-fn tables(count: u64) -> Outcome {
+fn tables(options: DiskOptions, count: u64) -> Outcome {
     let dir = tempfile::tempdir()?;
-    let options = FjallOptions {
+    let options = DiskOptions {
         table_bytes: TINY_BYTES,
         memtable_bytes_max: TINY_BYTES,
         whole_compaction_bytes_max: u64::MAX,
-        ..FjallOptions::default()
+        ..options
     };
-    let (mut engine, _) = FjallEngine::open(dir.path(), options)?;
+    let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let reader = engine.reader();
     let mut random = Pcg64Mcg::new(1);
     engine.commit(
@@ -72,50 +81,52 @@ fn tables(count: u64) -> Outcome {
         thread::sleep(Duration::from_millis(50));
     }
     let began = Instant::now();
-    let mut last_level = reader.tables_by_level().pop();
+    let mut last_level = reader.statistics().tables_by_level.pop();
     let mut deep = 0;
     let batches = std::iter::from_fn(|| {
         // Real compactions are seconds apart. Tiny ones in a row would add up to one long wait.
         thread::sleep(Duration::from_millis(8));
-        let now = reader.tables_by_level().pop();
+        let now = reader.statistics().tables_by_level.pop();
         deep += usize::from(std::mem::replace(&mut last_level, now) != now);
         let goes_on = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;
         goes_on.then(|| records(&mut random, 1, 1, 2_048))
     });
     write_and_read(&mut engine, batches)?;
     drop((engine, reader));
-    let (opened, took) = timed(|| FjallEngine::open(dir.path(), options));
+    let (opened, took) = timed(|| DiskEngine::open(dir.path(), options));
     opened?;
     println!("  {deep} compactions into the last level; opening takes {took}");
     Ok(())
 }
 
-fn load(mib: u64) -> Outcome {
+fn load(options: DiskOptions, mib: u64) -> Outcome {
     let dir = tempfile::tempdir()?;
-    let options = FjallOptions {
+    let options = DiskOptions {
         memtable_bytes_max: 32 * MIB,
-        ..FjallOptions::default()
+        ..options
     };
-    let (mut engine, _) = FjallEngine::open(dir.path(), options)?;
+    let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
-    write_and_read(
-        &mut engine,
-        (0..mib * 4).map(|_| records(&mut random, 256, 1, 1_024)),
-    )?;
+    let batches = (0..mib * 4).map(|_| records(&mut random, 256, 1, 1_024));
+    let (loaded, took) = timed(|| write_and_read(&mut engine, batches));
+    loaded?;
+    println!("  loading takes {took}");
     let status = fs::read_to_string("/proc/self/status")?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let statistics = engine.reader().statistics();
     println!(
-        "  {} MiB on disk; {} KiB of indexes stay in memory below level 0; peak memory {}",
+        "  {} MiB on disk; stalled for {:.1?}; {} MiB of cache and memtables; peak memory {}",
         engine.disk_bytes() / MIB,
-        engine.reader().resident_index_bytes() >> 10,
+        statistics.write_stall_time,
+        statistics.memory_bytes / MIB,
         peak.unwrap_or_default().trim(),
     );
     Ok(())
 }
 
-fn buckets(count: u64) -> Outcome {
+fn buckets(options: DiskOptions, count: u64) -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (mut engine, _) = FjallEngine::open(dir.path(), FjallOptions::default())?;
+    let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     for _ in 0..200 {
         engine.commit(&records(&mut random, 1_000, count, 200), Persist::Later)?;
@@ -136,7 +147,7 @@ fn buckets(count: u64) -> Outcome {
     Ok(())
 }
 
-fn scan(reader: &FjallReader, mut bounds: Bounds) -> Outcome<usize> {
+fn scan(reader: &DiskReader, mut bounds: Bounds) -> Outcome<usize> {
     let mut found = 0;
     loop {
         let page = reader.scan(Table::Objects, &bounds)?;
@@ -150,7 +161,7 @@ fn scan(reader: &FjallReader, mut bounds: Bounds) -> Outcome<usize> {
 
 /// Commits the batches while another thread reads, and prints the longest commit and read.
 fn write_and_read(
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     mut batches: impl Iterator<Item = Vec<Write>> + Send,
 ) -> Outcome {
     let reader = engine.reader();
@@ -176,7 +187,7 @@ fn write_and_read(
             thread::sleep(Duration::from_millis(2));
         }
         let write = writer.join().map_err(|_| "the writer has panicked")??;
-        let levels = reader.tables_by_level();
+        let levels = reader.statistics().tables_by_level;
         let tables: usize = levels.iter().sum();
         println!("{tables} tables {levels:?}: worst read {read}, worst write {write}");
         Ok(())

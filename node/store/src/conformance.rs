@@ -1,4 +1,4 @@
-//! Tests that every engine must pass. They run on each engine, and also compare the two engines' results.
+//! Tests that every engine must pass. They run on each engine, and also compare the engines' results.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -14,6 +14,7 @@ use quorate_core::{
 use crate::{
     engine::{Bounds, CommitError, Engine, Page, Persist},
     memory::MemoryEngine,
+    options::EngineKind,
     worker::{Durability, Worker},
 };
 
@@ -39,32 +40,38 @@ impl Subject for Memory {
     }
 }
 
-struct Fjall {
+struct Disk {
+    kind: EngineKind,
     dir: tempfile::TempDir,
-    engine: Option<crate::FjallEngine>,
+    engine: Option<crate::DiskEngine>,
 }
 
-impl Default for Fjall {
-    fn default() -> Self {
+impl Disk {
+    fn new(kind: EngineKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut subject = Self { dir, engine: None };
+        let mut subject = Self {
+            kind,
+            dir,
+            engine: None,
+        };
         subject.reopen();
         subject
     }
 }
 
-impl Subject for Fjall {
+impl Subject for Disk {
     fn engine(&mut self) -> &mut dyn Engine {
         self.engine.as_mut().unwrap()
     }
 
     fn reopen(&mut self) {
         self.engine = None;
-        let options = crate::FjallOptions {
+        let options = crate::DiskOptions {
+            engine: Some(self.kind),
             disk_reserve_bytes: 0,
             ..Default::default()
         };
-        let (engine, opened) = crate::FjallEngine::open(self.dir.path(), options).unwrap();
+        let (engine, opened) = crate::DiskEngine::open(self.dir.path(), options).unwrap();
         assert_eq!((opened.amnesia, opened.refused), (None, None));
         self.engine = Some(engine);
     }
@@ -352,7 +359,11 @@ macro_rules! conformance {
             $(#[test] fn $name() { super::$name(&mut super::Memory::default()); })*
         }
         mod fjall {
-            $(#[test] fn $name() { super::$name(&mut super::Fjall::default()); })*
+            $(#[test] fn $name() { super::$name(&mut super::Disk::new(crate::EngineKind::Fjall)); })*
+        }
+        #[cfg(feature = "rocksdb")]
+        mod rocksdb {
+            $(#[test] fn $name() { super::$name(&mut super::Disk::new(crate::EngineKind::RocksDb)); })*
         }
     };
 }
@@ -452,11 +463,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn both_engines_answer_alike(steps in proptest::collection::vec(any_step(), 1..60)) {
-        let mut memory = Memory::default();
-        let mut fjall = Fjall::default();
-        for step in steps.iter().chain([&Step::Reopen]) {
-            prop_assert_eq!(perform(&mut memory, step), perform(&mut fjall, step), "{:?}", step);
+    fn all_engines_answer_alike(steps in proptest::collection::vec(any_step(), 1..60)) {
+        for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_built()) {
+            let mut memory = Memory::default();
+            let mut disk = Disk::new(kind);
+            for step in steps.iter().chain([&Step::Reopen]) {
+                prop_assert_eq!(perform(&mut memory, step), perform(&mut disk, step), "{}: {:?}", kind, step);
+            }
         }
     }
 }

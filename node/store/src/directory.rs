@@ -1,10 +1,11 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate store N"; checked before anything else is read
+//! DIR/FORMAT             "quorate store N", then the engine unless it is fjall; checked before anything else is read
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
+//! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start quarantines its files
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; never read again
 //! DIR/engine.tail-N      the torn end of a journal; never read again
 //! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
@@ -26,7 +27,10 @@ use std::{
 
 use quorate_core::storage::{Write as StoreWrite, ring::directory_version_in};
 
-use crate::engine::CommitError;
+use crate::{
+    engine::CommitError,
+    options::{DiskOptions, EngineKind},
+};
 
 /// The newest format of data directories that this release reads and writes.
 pub const FORMAT: u32 = 4;
@@ -79,6 +83,33 @@ pub enum OpenError {
         /// The format version that the directory's FORMAT file names.
         found: u32,
     },
+    /// The setting `engine` conflicts with the directory.
+    #[error(
+        "the data directory {} uses the engine {found}, but the setting is engine = \"{requested}\"; \
+         nothing was changed. Remove the setting, or switch engines by rebuilding this node on an empty \
+         directory",
+        dir.display()
+    )]
+    OtherEngine {
+        /// The path of the data directory.
+        dir: PathBuf,
+        /// The engine that the directory records.
+        found: EngineKind,
+        /// The engine in the setting.
+        requested: EngineKind,
+    },
+    /// The directory or the setting names an engine that this build does not include.
+    #[error(
+        "the data directory {} needs the engine {engine}, which this build does not include; nothing was \
+         changed. Install a released package, or build with `--features {engine}`",
+        dir.display()
+    )]
+    MissingEngine {
+        /// The path of the data directory.
+        dir: PathBuf,
+        /// The engine that is needed.
+        engine: EngineKind,
+    },
     /// The directory has engine files, but no readable FORMAT file.
     #[error("{} is not a valid data directory: {reason}", dir.display())]
     Foreign {
@@ -110,15 +141,16 @@ impl OpenError {
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
+    kind: EngineKind,
     _lock: File,
 }
 
 impl Directory {
-    /// Creates the directory if necessary, locks it, and checks its format.
-    pub(super) fn open(path: &Path) -> Result<Self, OpenError> {
+    /// Creates the directory if necessary, locks it, and checks its format and engine.
+    pub(super) fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
         // Check the format before creating the lock file, so that a refused directory stays unchanged.
-        has_format(path)?;
+        choose_engine(path, read_format(path)?, options)?;
         fs::create_dir_all(path).map_err(io)?;
         if let Err(error) = make_private(path) {
             let dir = path.display();
@@ -140,15 +172,21 @@ impl Directory {
             }
             Err(TryLockError::Error(error)) => return Err(OpenError::io(&lock_path, &error)),
         }
+        // Another process may have created the directory before this one got the lock.
+        let found = read_format(path)?;
         let directory = Self {
             path: path.to_owned(),
+            kind: choose_engine(path, found, options)?,
             _lock: lock,
         };
-        // Another process may have created the directory before this one got the lock.
-        if !has_format(path)? {
+        if found.is_none() {
             directory.write_format(FIRST_FORMAT).map_err(io)?;
         }
         Ok(directory)
+    }
+
+    pub(super) const fn kind(&self) -> EngineKind {
+        self.kind
     }
 
     pub(super) fn engine(&self) -> PathBuf {
@@ -217,16 +255,50 @@ impl Directory {
         let mut file = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(&self.path)?;
-        writeln!(file, "{FORMAT_PREFIX}{format}")?;
+        // Release 0.3.0 knows only fjall, and refuses a file with anything after the number.
+        match self.kind {
+            EngineKind::Fjall => writeln!(file, "{FORMAT_PREFIX}{format}")?,
+            EngineKind::RocksDb => writeln!(file, "{FORMAT_PREFIX}{format} {}", self.kind)?,
+        }
         file.as_file().sync_all()?;
         file.persist(self.path.join("FORMAT"))?;
         self.sync()
     }
 }
 
-/// Returns true if the directory has a supported format, and false if it holds no store yet. Refuses
-/// every other directory. Only reads.
-fn has_format(dir: &Path) -> Result<bool, OpenError> {
+impl EngineKind {
+    /// Returns the engine that a data directory records, or `None` if it holds no store yet. Only reads.
+    /// Fails if this release does not support the directory's format.
+    pub fn of_directory(dir: &Path) -> Result<Option<Self>, OpenError> {
+        read_format(dir)
+    }
+}
+
+/// Returns the path of the file in which an adapter reports corruption to the next start.
+pub(super) fn corruption_report(dir: &Path) -> PathBuf {
+    dir.join("engine/CORRUPT")
+}
+
+/// Returns the engine for a directory that records the engine `found`.
+fn choose_engine(
+    dir: &Path,
+    found: Option<EngineKind>,
+    options: DiskOptions,
+) -> Result<EngineKind, OpenError> {
+    let dir = dir.to_owned();
+    let engine = found.or(options.engine).unwrap_or(options.default_engine);
+    match options.engine {
+        Some(requested) if requested != engine => Err(OpenError::OtherEngine {
+            dir,
+            found: engine,
+            requested,
+        }),
+        Some(_) | None if engine.is_built() => Ok(engine),
+        Some(_) | None => Err(OpenError::MissingEngine { dir, engine }),
+    }
+}
+
+fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
     let path = dir.join("FORMAT");
     let foreign = |reason: &str| OpenError::Foreign {
         dir: dir.to_owned(),
@@ -238,7 +310,7 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
             if dir.join("engine").exists() || dir.join("mark").exists() {
                 return Err(foreign("its FORMAT file is missing"));
             }
-            return Ok(false);
+            return Ok(None);
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Err(foreign("its FORMAT file is not text"));
@@ -246,9 +318,18 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
         Err(error) => return Err(OpenError::io(&path, &error)),
     };
     let dir = dir.to_owned();
-    let number = text.strip_prefix(FORMAT_PREFIX).map(str::trim_end);
-    match number.and_then(|number| number.parse().ok()) {
-        Some(FIRST_FORMAT..=FORMAT) => Ok(true),
+    let rest = text
+        .strip_prefix(FORMAT_PREFIX)
+        .unwrap_or_default()
+        .trim_end();
+    let (number, engine) = rest
+        .split_once(' ')
+        .unwrap_or((rest, EngineKind::Fjall.name()));
+    match number.parse().ok() {
+        Some(FIRST_FORMAT..=FORMAT) => engine
+            .parse()
+            .map(Some)
+            .map_err(|_| foreign("its FORMAT file names an unknown engine")),
         Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
         Some(_) => Err(OpenError::Older { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
@@ -282,18 +363,18 @@ mod tests {
     #[test]
     fn a_directory_has_one_user_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Directory::open(dir.path()).unwrap();
-        let second = Directory::open(dir.path()).unwrap_err();
+        let first = Directory::open(dir.path(), DiskOptions::default()).unwrap();
+        let second = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(matches!(second, OpenError::Locked { .. }), "{second}");
         drop(first);
-        Directory::open(dir.path()).unwrap();
+        Directory::open(dir.path(), DiskOptions::default()).unwrap();
     }
 
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), "quorate store 5\n").unwrap();
-        let error = Directory::open(dir.path()).unwrap_err();
+        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(
             matches!(error, OpenError::Newer { found: 5, .. }),
             "{error}"
@@ -303,9 +384,60 @@ mod tests {
     }
 
     #[test]
+    fn a_conflicting_or_missing_engine_is_refused_and_changes_nothing() {
+        let mut cases = vec![
+            ("3", Some(EngineKind::RocksDb), "uses the engine fjall"),
+            (
+                "4 rocksdb",
+                Some(EngineKind::Fjall),
+                "uses the engine rocksdb",
+            ),
+            ("4 other", None, "unknown engine"),
+        ];
+        if !EngineKind::RocksDb.is_built() {
+            cases.push(("4 rocksdb", None, "--features rocksdb"));
+        }
+        for (format, engine, expected) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let text = format!("quorate store {format}\n");
+            fs::write(dir.path().join("FORMAT"), &text).unwrap();
+            let options = DiskOptions {
+                engine,
+                ..DiskOptions::default()
+            };
+            let error = Directory::open(dir.path(), options).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+            assert_eq!(fs::read_to_string(dir.path().join("FORMAT")).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn a_directory_keeps_its_engine_whatever_the_default_and_the_format() {
+        let by_default = |default_engine| DiskOptions {
+            default_engine,
+            ..DiskOptions::default()
+        };
+        for kind in EngineKind::ALL {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("data");
+            assert_eq!(
+                Directory::open(&path, by_default(kind)).is_ok(),
+                kind.is_built()
+            );
+            assert_eq!(path.exists(), kind.is_built());
+            for other in EngineKind::ALL.into_iter().filter(|_| kind.is_built()) {
+                let directory = Directory::open(&path, by_default(other)).unwrap();
+                directory.write_format(FORMAT).unwrap();
+                assert_eq!(EngineKind::of_directory(&path).unwrap(), Some(kind));
+            }
+        }
+    }
+
+    #[test]
     fn a_new_directory_has_this_marker() {
         let dir = tempfile::tempdir().unwrap();
-        Directory::open(dir.path()).unwrap();
+        Directory::open(dir.path(), DiskOptions::default()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
         assert_eq!(marker, "quorate store 3\n");
     }
@@ -317,7 +449,7 @@ mod tests {
         for (name, text) in files {
             fs::write(dir.path().join(name), text).unwrap();
         }
-        let error = Directory::open(dir.path()).unwrap_err();
+        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(matches!(error, OpenError::Older { .. }), "{error}");
         let message = error.to_string();
         assert!(message.contains("`quorate backup`") && message.contains("`quorate restore`"));
@@ -331,11 +463,11 @@ mod tests {
     fn an_illegible_or_missing_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), [0xff, 0]).unwrap();
-        let error = Directory::open(dir.path()).unwrap_err();
+        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
         fs::remove_file(dir.path().join("FORMAT")).unwrap();
         fs::create_dir(dir.path().join("engine")).unwrap();
-        let error = Directory::open(dir.path()).unwrap_err();
+        let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
     }
 
@@ -344,7 +476,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let mode_when_open = || {
-            let _open = Directory::open(&path).unwrap();
+            let _open = Directory::open(&path, DiskOptions::default()).unwrap();
             fs::metadata(&path).unwrap().permissions().mode() & 0o777
         };
         let share = || fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
@@ -359,7 +491,7 @@ mod tests {
     #[test]
     fn nothing_quarantined_is_ever_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = Directory::open(dir.path()).unwrap();
+        let directory = Directory::open(dir.path(), DiskOptions::default()).unwrap();
         for expected in ["engine.refused-1", "engine.refused-2"] {
             fs::create_dir(directory.engine()).unwrap();
             let quarantined = directory.quarantine_engine().unwrap();

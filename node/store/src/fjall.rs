@@ -1,278 +1,150 @@
-//! The engine of real nodes: fjall, an LSM tree with a journal, in one directory per node.
+//! The adapter for fjall, an LSM tree with a journal: the engine of small nodes.
 //!
 //! The observed behaviour of fjall determines how it is used:
-//! - There is one keyspace; a table is a one-byte prefix of the key (`layout`). An idle keyspace would keep
+//! - There is one keyspace; a table is a one-byte prefix of the key. An idle keyspace would keep
 //!   every journal alive, and each keyspace has its own memtables. Compaction is leveled, and
 //!   values are not stored separately.
-//! - There is one writer. A commit is one batch with one `fdatasync`. Other threads read through a
-//!   [`FjallReader`].
 //! - Every batch carries the number of its commit, for the mark and for the audit of the journals.
 //!   Otherwise damage in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
-//! - Files that do not open are quarantined, never deleted, and the node starts empty.
-//!
-//! A panic inside the engine, on any thread, leaves locks poisoned. The process must not continue
-//! after it, so its panic hook should abort. Install that hook after [`FjallEngine::open`], which
-//! catches a panic during opening and quarantines the engine.
 //!
 //! Damage in a table is found by the checksum of a block when it is read, and reported as unreadable. The
 //! engine's maintenance thread then replaces the table by what can be read of it (`repair`). If a compaction
 //! finds the damage, commits wait for that. The maintenance thread also gives back the space of dead values
 //! (`space`).
 
-mod buckets;
 #[cfg(test)]
 mod damage;
 mod database;
 mod draft;
-mod layout;
+mod journal;
 mod maintenance;
-mod maintenance_queue;
+#[cfg(test)]
+mod maintenance_tests;
 mod markers;
-mod reader;
 mod repair;
 mod space;
 
-#[cfg(test)]
-mod maintenance_tests;
-mod writer;
-
-use std::{fmt, io, path::Path};
+use std::{
+    fs, io, iter, mem,
+    ops::Range,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use bytes::Bytes;
-use fjall::{Database, Keyspace};
-use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
+use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
 
-pub use self::{database::FjallOptions, reader::FjallReader};
 use self::{
-    database::{SEQUENCE_KEY, WORKERS, is_damage},
-    maintenance::MaintenanceThread,
-    writer::{Halt, SharedWriter, Writer},
+    database::{WORKERS, is_damage},
+    journal::Audit,
 };
 use crate::{
     directory::{Directory, OpenError},
-    engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
-    journal::Audit,
-    mark::{Mark, MarkContent},
+    disk::{
+        adapter::{
+            Adapter, Batch, Entries, Halt, NotStarted, ReadError, Started, View, read_number,
+        },
+        layout::SEQUENCE_KEY,
+        maintenance::MaintenanceQueue,
+        statistics::{Stalls, Statistics},
+        writer::{SharedWriter, Writer},
+    },
+    engine::{self, CommitError, Persist, Trimmed},
+    options::DiskOptions,
 };
 
-/// At most this many damaged SSTables are repaired at startup, in order to read the `Meta` table.
-const REPAIRS_MAX: usize = 16;
+/// How often the writer checks whether a memtable has been written to disk.
+const FLUSH_POLL: Duration = Duration::from_millis(1);
 
-/// An open engine, and its only writer.
-pub struct FjallEngine {
-    // Must be the first field, so that the maintenance thread has ended before the database is dropped.
-    _maintenance: MaintenanceThread,
-    reader: FjallReader,
-    writer: SharedWriter,
+/// Commits slow down when level 0 has more runs than this.
+const RUNS_UNHURRIED: usize = 16;
+/// Commits wait while level 0 has this many runs. At 30, fjall would wait by itself, and possibly for ever:
+/// only a flush starts its compactions.
+const RUNS_MAX: usize = 27;
+/// The delay for each byte, times the square of the runs above `RUNS_UNHURRIED`.
+const DELAY_NANOS: usize = 2;
+const DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// A fjall database, which the maintenance thread may close and reopen.
+struct Fjall {
+    /// The handles for writes. None after closing, or if reopening has failed.
+    open: Mutex<Option<(Database, Keyspace)>>,
+    /// The handle for reads. Every read holds this lock until it ends.
+    readable: RwLock<Option<Keyspace>>,
+    reads: Mutex<OpenReads>,
+    /// The number of the last commit that the database holds.
+    journaled: AtomicU64,
+    /// True if commits were already missing from the journals at startup. That loss has been reported.
+    had_hole: bool,
+    path: PathBuf,
+    options: DiskOptions,
+    queue: MaintenanceQueue,
+    stalls: Stalls,
 }
 
-impl fmt::Debug for FjallEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FjallEngine").finish_non_exhaustive()
-    }
+/// The reads in progress, in batches by their start. Each read holds a reference to its batch.
+#[derive(Default)]
+struct OpenReads {
+    current: Arc<()>,
+    earlier: Vec<Weak<()>>,
 }
 
-/// A fjall database that has just been opened, with the number of its last commit.
-struct Start {
-    db: Database,
-    keyspace: Keyspace,
-    sequence: u64,
-    refused: Option<Refused>,
+/// One read in progress.
+struct Read<'a> {
+    keyspace: RwLockReadGuard<'a, Option<Keyspace>>,
+    _batch: Arc<()>,
 }
 
-impl FjallEngine {
-    /// Opens the data directory `dir`, or creates it.
-    ///
-    /// [`Opened`] reports every loss; the node decides what follows. After an error the directory
-    /// cannot be used now, but nothing in it was given up.
-    pub fn open(dir: &Path, options: FjallOptions) -> Result<(Self, Opened), OpenError> {
-        let directory = Directory::open(dir)?;
-        let existed = directory.engine().exists();
-        let mark_path = directory.mark();
-        let mark_io = |error: io::Error| OpenError::io(&mark_path, &error);
-        let (mut mark, found) = if mark_path.exists() {
-            Mark::open(&mark_path).map_err(mark_io)?
-        } else {
-            let mark = Mark::create(&mark_path).map_err(mark_io)?;
-            directory.sync().map_err(mark_io)?;
-            (
-                mark,
-                if existed {
-                    MarkContent::Damaged
-                } else {
-                    MarkContent::Sequence(0)
-                },
-            )
-        };
-
-        let (audit, trimmed) = if existed {
-            audit(&directory)?
-        } else {
-            Default::default()
-        };
-        let any = existed && found != MarkContent::Sequence(0);
-        let expected = Expected {
-            in_journals: audit.last,
-            any,
-        };
-        let Start {
-            db,
-            keyspace,
-            sequence,
-            refused,
-        } = start(&directory, options, expected)?;
-        // A crash during the engine's creation leaves files that do not open. If they never had a
-        // commit, report no loss of data. Otherwise a power cut during a cluster's first start could
-        // leave several nodes waiting to be rebuilt from each other.
-        let unused =
-            found == MarkContent::Sequence(0) && audit.last.is_none() && audit.tail.is_none();
-        let refused = refused.filter(|_| !unused);
-        let (reason, last) = match found {
-            MarkContent::Damaged => (Some("its commit marker is unreadable".to_owned()), sequence),
-            MarkContent::Sequence(mark) if sequence < mark => (
-                Some(format!(
-                    "the engine is at commit {sequence}, but its commit marker is at {mark}"
-                )),
-                mark,
-            ),
-            MarkContent::Sequence(_) => (None, sequence),
-        };
-        if reason.is_none() {
-            mark.write(sequence).map_err(mark_io)?;
-        }
-        let writer = Writer {
-            reader: FjallReader::new(keyspace.clone()),
-            open: Some((db, keyspace)),
-            mark,
-            sequence: last,
-            journaled: sequence,
-            had_hole: audit.hole.is_some(),
-            unsynced: false,
-            dead: None,
-            meta: None,
-            written_bytes: 0,
-            options,
-            directory,
-        };
-        let (engine, amnesia) = Self::begin(writer, reason.or(audit.hole))?;
-        let opened = Opened {
-            sequence: engine.writer.lock().sequence,
-            amnesia,
-            refused,
-            trimmed,
-        };
-        Ok((engine, opened))
+/// Opens or creates the engine of a data directory.
+pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Started, NotStarted> {
+    let path = directory.engine();
+    let drafts = directory.drafts();
+    if drafts.exists() {
+        fs::remove_dir_all(&drafts)
+            .map_err(|error| NotStarted::Error(OpenError::io(&drafts, &error)))?;
     }
-
-    /// A read-only handle for other threads. If the operating system fails one of its reads, it repeats the
-    /// read until that succeeds, or the maintenance thread has replaced the file.
-    pub fn reader(&self) -> FjallReader {
-        self.reader.clone().waiting_for_repair()
-    }
-
-    /// Starts the maintenance thread, and loads the `Meta` table. Stores `loss`, the reason for
-    /// a loss of data, so that every start reports it until the node has dealt with it.
-    fn begin(
-        writer: Writer,
-        loss: Option<String>,
-    ) -> Result<(Self, Option<LostWrites>), OpenError> {
-        let path = writer.directory.engine();
-        let reader = writer.reader.clone();
-        let writer = SharedWriter::new(writer);
-        let maintenance =
-            MaintenanceThread::start(writer.clone(), reader.maintenance_queue.clone());
-        let mut engine = Self {
-            _maintenance: maintenance.map_err(|error| OpenError::io(&path, &error))?,
-            reader,
-            writer,
-        };
-        if let Some(reason) = loss {
-            let write = Write::Put {
-                table: Table::Meta,
-                key: Bytes::from_static(DATA_LOSS_KEY),
-                value: Bytes::from(reason),
-            };
-            let stored = engine
-                .commit(&[write], Persist::Now)
-                .and_then(|()| engine.flush());
-            stored.map_err(|error| OpenError::io(&path, &error))?;
-        }
-        let reason = engine
-            .load_meta()
-            .and_then(|()| engine.get(Table::Meta, DATA_LOSS_KEY));
-        let reason = reason.map_err(|error| OpenError::io(&path, &error))?;
-        let amnesia = reason.map(|reason| LostWrites {
-            reason: String::from_utf8_lossy(&reason).into_owned(),
-        });
-        Ok((engine, amnesia))
-    }
-
-    fn load_meta(&self) -> Result<(), Unreadable> {
-        for _ in 0..REPAIRS_MAX {
-            if self.writer.lock().load_meta().is_ok() {
-                return Ok(());
-            }
-            self.reader.maintenance_queue.await_repair();
-        }
-        self.writer.lock().load_meta()
-    }
-
-    /// Calls `write`, and repeats it while a failed compaction blocks the database. Before each
-    /// repetition, waits for the maintenance thread to repair a damaged SSTable or stop the writer for
-    /// good.
-    fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
-        loop {
-            let outcome = write(&mut self.writer.lock());
-            match outcome {
-                Ok(()) => return Ok(()),
-                Err(Halt::Error(error)) => return Err(error),
-                Err(Halt::Poisoned) => self.reader.maintenance_queue.await_repair(),
-            }
-        }
-    }
-}
-
-impl Engine for FjallEngine {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-        self.reader.get(table, key)
-    }
-
-    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        self.reader.scan(table, bounds)
-    }
-
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
-        self.write(|writer| {
-            writer.check_space(writes)?;
-            writer
-                .directory
-                .raise_format_for(writes)
-                .map_err(Halt::Error)?;
-            writer.keep_pace_with_compactions(writes)?;
-            writer.replace_full_memtable()?;
-            writer.commit(writes, persist)
-        })
-    }
-
-    fn flush(&mut self) -> Result<(), CommitError> {
-        self.write(Writer::flush)
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.reader.disk_bytes()
-    }
-}
-
-/// The number of the last commit.
-fn sequence(keyspace: &Keyspace) -> Result<u64, Unreadable> {
-    let Some(value) = keyspace.get(SEQUENCE_KEY).map_err(unreadable)? else {
-        return Ok(0);
+    let existed = path.exists();
+    let (audit, trimmed) = if existed {
+        audit(directory).map_err(NotStarted::Error)?
+    } else {
+        Default::default()
     };
-    let bytes = value[..].try_into().map_err(|_| Unreadable {
-        reason: "the last commit number has an invalid length".into(),
-    })?;
-    Ok(u64::from_le_bytes(bytes))
+    let has_commits = audit.last.is_some() || audit.tail.is_some();
+    let corrupt = |reason: &str| NotStarted::corrupt(reason, has_commits);
+    // Without its version file, the engine would create itself anew among the old files.
+    if existed && !path.join("version").exists() {
+        return Err(corrupt("its version file is missing"));
+    }
+    let handles = match database::open(&path, options, WORKERS) {
+        Some(Ok(handles)) => handles,
+        Some(Err(error)) if is_damage(&error) => return Err(corrupt(&error.to_string())),
+        Some(Err(error)) => return Err(NotStarted::Error(OpenError::io(&path, &error))),
+        None => return Err(corrupt("it panicked while opening")),
+    };
+    let mut fjall = Fjall::new(handles, path, options);
+    let sequence =
+        read_number(&*fjall.view(), &SEQUENCE_KEY).map_err(|error| corrupt(&error.to_string()))?;
+    // With files missing, fjall opens as if it were new, and restarts its sequence numbers. After the next
+    // start, old entries would then hide newer ones.
+    if let Some(last) = audit.last.filter(|last| *last != sequence) {
+        return Err(corrupt(&format!(
+            "it opened at commit {sequence}, but its journals end at {last}"
+        )));
+    }
+    fjall.journaled = sequence.into();
+    fjall.had_hole = audit.hole.is_some();
+    Ok(Started {
+        adapter: Arc::new(fjall),
+        sequence,
+        hole: audit.hole,
+        trimmed,
+    })
 }
 
 /// Checks the journals for missing commits, and cuts a partly written batch off the end of the newest one.
@@ -299,83 +171,289 @@ fn audit(directory: &Directory) -> Result<(Audit, Option<Trimmed>), OpenError> {
     Ok((audit, trimmed))
 }
 
-/// Opens the engine. If its files are damaged, quarantines them and creates an empty engine.
-fn start(
-    directory: &Directory,
-    options: FjallOptions,
-    expected: Expected,
-) -> Result<Start, OpenError> {
-    let engine = directory.engine();
-    let reason = match try_start(&engine, options, expected) {
-        Ok(start) => return Ok(start),
-        Err(reason) => reason?,
-    };
-    let io = |error: io::Error| OpenError::io(&engine, &error);
-    let quarantined = directory.quarantine_engine().map_err(io)?;
-    let again = try_start(&engine, options, Expected::default());
-    let mut start = again.map_err(|again| match again {
-        Ok(reason) => OpenError::Io {
-            path: engine.clone(),
-            reason,
-        },
-        Err(error) => error,
-    })?;
-    directory.sync().map_err(io)?;
-    start.refused = Some(Refused {
-        moved_to: quarantined.display().to_string(),
-        reason,
-    });
-    Ok(start)
+impl Fjall {
+    fn new(handles: (Database, Keyspace), path: PathBuf, options: DiskOptions) -> Self {
+        Self {
+            readable: RwLock::new(Some(handles.1.clone())),
+            open: Mutex::new(Some(handles)),
+            reads: Mutex::default(),
+            journaled: AtomicU64::default(),
+            had_hole: false,
+            path,
+            options,
+            queue: MaintenanceQueue::default(),
+            stalls: Stalls::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
+    fn handles(&self) -> Result<(Database, Keyspace), Halt> {
+        let closed = || Halt::Error(CommitError::Failed("the store is closed".to_owned()));
+        self.lock().clone().ok_or_else(closed)
+    }
+
+    fn begin_read(&self) -> Read<'_> {
+        let batch = self.reads().current.clone();
+        Read {
+            keyspace: self.readable.read().unwrap_or_else(PoisonError::into_inner),
+            _batch: batch,
+        }
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Keyspace) -> T) -> Result<T, ReadError> {
+        self.begin_read().keyspace().map(read)
+    }
+
+    /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
+    fn present_reads(&self) -> impl Fn() -> bool + use<> {
+        let mut reads = self.reads();
+        let batch = Arc::downgrade(&mem::take(&mut reads.current));
+        reads.earlier.push(batch);
+        reads.earlier.retain(|batch| batch.strong_count() > 0);
+        let present = reads.earlier.clone();
+        move || present.iter().all(|batch| batch.strong_count() == 0)
+    }
+
+    fn reads(&self) -> MutexGuard<'_, OpenReads> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// True if a compaction or a flush has failed.
+    fn is_poisoned(&self) -> bool {
+        self.handles()
+            .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
+    }
+
+    /// Closes the database, calls `change` while nobody uses its files, and opens it with this many
+    /// threads. Reads wait meanwhile. The caller holds the writer, and no handle of the database or its tables.
+    fn reopen(
+        &self,
+        _writer: &Writer,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), Halt> {
+        self.queue.check()?;
+        // A closed store stays closed.
+        self.handles()?;
+        self.try_reopen(workers, change)
+            .map_err(|error| self.queue.fail("reopening", &error))
+    }
+
+    fn try_reopen(
+        &self,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        // Closing the database waits for running compactions. Reads continue meanwhile.
+        self.close();
+        // Check the journals first: fjall would silently drop everything after damage in one. Fail
+        // instead, so that the next start reports the loss.
+        let audit = database::audit_journals(&self.path)?;
+        let journaled = self.journaled.load(Ordering::Relaxed);
+        let is_short = audit.last.is_some_and(|last| last != journaled);
+        if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {
+            return Err(io::Error::other("a journal is corrupt"));
+        }
+        let mut readable = self
+            .readable
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        *readable = None;
+        change()?;
+        let opened = database::open(&self.path, self.options, workers);
+        let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
+        let (db, keyspace) = opened.map_err(io::Error::other)?;
+        *readable = Some(keyspace.clone());
+        *self.lock() = Some((db, keyspace));
+        Ok(())
+    }
+
+    /// Compacts until level 0 has room for another run.
+    fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), Halt> {
+        while keyspace.tree.l0_run_count() >= RUNS_MAX {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
+                Ok(()) => thread::sleep(FLUSH_POLL),
+                Err(error) if is_damage(&error) => {
+                    self.queue.state().suspect.get_or_insert_default();
+                    return Err(Halt::Poisoned);
+                }
+                Err(error) => return Err(self.queue.fail("a compaction", &error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn await_flush(&self, keyspace: &Keyspace) -> Result<(), Halt> {
+        while keyspace.sealed_memtable_count() > 0 {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            thread::sleep(FLUSH_POLL);
+        }
+        Ok(())
+    }
+
+    fn halt(&self, what: &str, error: &fjall::Error) -> Halt {
+        if matches!(error, fjall::Error::Poisoned) {
+            return Halt::Poisoned;
+        }
+        self.queue.fail(what, error)
+    }
 }
 
-/// Why an engine did not start: `Ok` with a reason if its files are damaged, `Err` if the operating
-/// system reported an error.
-type NotStarted = Result<String, OpenError>;
-
-fn try_start(
-    engine: &Path,
-    options: FjallOptions,
-    expected: Expected,
-) -> Result<Start, NotStarted> {
-    // Without its version file, the engine would create itself anew among the old files.
-    if engine.exists() && !engine.join("version").exists() {
-        return Err(Ok("its version file is missing".into()));
+impl Adapter for Fjall {
+    fn view(&self) -> Box<dyn View + '_> {
+        Box::new(self.begin_read())
     }
-    let (db, keyspace) = match database::open(engine, options, WORKERS) {
-        Some(Ok(opened)) => opened,
-        Some(Err(error)) if is_damage(&error) => return Err(Ok(error.to_string())),
-        Some(Err(error)) => return Err(Err(OpenError::io(engine, &error))),
-        None => return Err(Ok("it panicked while opening".into())),
-    };
-    let sequence = sequence(&keyspace).map_err(|damage| Ok(damage.to_string()))?;
-    // Check that the engine opened at the expected commit. With files missing, fjall opens as if it were new,
-    // and restarts its sequence numbers. After the next start, old entries would then hide newer ones.
-    match expected.in_journals {
-        Some(last) if last != sequence => Err(Ok(format!(
-            "it opened at commit {sequence}, but its journals end at {last}"
-        ))),
-        None if expected.any && sequence == 0 => Err(Ok("it opened empty".into())),
-        Some(_) | None => Ok(Start {
-            db,
-            keyspace,
-            sequence,
-            refused: None,
-        }),
+
+    fn report_failed_read(&self, key: &[u8], _: &ReadError, _: Duration) {
+        self.queue
+            .change(|state| state.suspect = Some(key.to_vec()));
+    }
+
+    fn throttle(&self, bytes: usize) -> Result<(), Halt> {
+        let (db, keyspace) = self.handles()?;
+        // Many short delays spare clients one long stop.
+        let excess = keyspace.tree.l0_run_count().saturating_sub(RUNS_UNHURRIED);
+        if excess > 0 {
+            let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
+            self.stalls.during(|| {
+                thread::sleep(Duration::from_nanos(nanos as u64).min(DELAY_MAX));
+                self.drain_level_0(&db, &keyspace)
+            })?;
+        }
+        if keyspace.tree.active_memtable().size() < self.options.memtable_bytes_max {
+            return Ok(());
+        }
+        // Wait for the previous memtable, so that memtables do not pile up in memory.
+        if keyspace.sealed_memtable_count() > 0 {
+            self.stalls.during(|| self.await_flush(&keyspace))?;
+        }
+        let replaced = keyspace.rotate_memtable().map(drop);
+        replaced.map_err(|error| self.halt("replacing a memtable", &error))
+    }
+
+    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
+        let (db, keyspace) = self.handles()?;
+        let mode = match persist {
+            Persist::Now => PersistMode::SyncData,
+            Persist::Later => PersistMode::Buffer,
+        };
+        let mut native =
+            fjall::OwnedWriteBatch::with_capacity(db, batch.changes.len()).durability(Some(mode));
+        for (key, value) in &batch.changes {
+            match value {
+                Some(value) => native.insert(&keyspace, &key[..], *value),
+                None => native.remove(&keyspace, &key[..]),
+            }
+        }
+        native
+            .commit()
+            .map_err(|error| self.halt("commit", &error))?;
+        self.journaled.store(batch.sequence, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), Halt> {
+        let synced = self.handles()?.0.persist(PersistMode::SyncData);
+        synced.map_err(|error| self.halt("sync", &error))
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        // Leave out the journals, because their files are preallocated and mostly unused.
+        let bytes = |space: &Keyspace| space.disk_space() + space.tree.active_memtable().size();
+        self.read(bytes).unwrap_or(0)
+    }
+
+    fn statistics(&self) -> Statistics {
+        let mut statistics = self.stalls.statistics();
+        if let Some((db, keyspace)) = &*self.lock() {
+            let tree = &keyspace.tree;
+            statistics.tables_by_level = (0..)
+                .map_while(|level| tree.level_table_count(level))
+                .collect();
+            statistics.memory_bytes = db.write_buffer_size() + tree.tree_config().cache.size();
+        }
+        statistics
+    }
+
+    fn queue(&self) -> &MaintenanceQueue {
+        &self.queue
+    }
+
+    fn maintain(&self, writer: &SharedWriter) {
+        maintenance::run(self, writer);
+    }
+
+    fn close(&self) {
+        // Release the lock before the wait for compactions.
+        let handles = self.lock().take();
+        drop(handles);
     }
 }
 
-/// What an undamaged engine has to contain.
-#[derive(Clone, Copy, Debug, Default)]
-struct Expected {
-    /// The number of the last commit in the engine's journals, after a partly written batch was cut off.
-    in_journals: Option<u64>,
-    /// Whether the data directory has ever had a commit.
-    any: bool,
+impl Read<'_> {
+    fn keyspace(&self) -> Result<&Keyspace, ReadError> {
+        let closed = || ReadError::Corrupt("the store could not be reopened".to_owned());
+        self.keyspace.as_ref().ok_or_else(closed)
+    }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "fits map_err")]
-fn unreadable(error: fjall::Error) -> Unreadable {
-    Unreadable {
-        reason: error.to_string(),
+impl View for Read<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        let value = self.keyspace()?.get(key)?;
+        Ok(value.as_deref().map(Bytes::copy_from_slice))
     }
+
+    fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_> {
+        let copy = |entry: fjall::Guard| {
+            let (key, value) = entry.into_inner()?;
+            Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+        };
+        match self.keyspace() {
+            Ok(keyspace) => Box::new(engine::in_order(keyspace.range(range), reverse).map(copy)),
+            Err(error) => Box::new(iter::once(Err(error))),
+        }
+    }
+
+    fn horizon(
+        &self,
+        range: &Range<Vec<u8>>,
+        reverse: bool,
+        entries: usize,
+        markers_max: usize,
+    ) -> Option<Bytes> {
+        let key = markers::horizon(
+            self.keyspace.as_ref()?,
+            range,
+            reverse,
+            entries,
+            markers_max,
+        )?;
+        Some(Bytes::copy_from_slice(&key))
+    }
+}
+
+impl From<fjall::Error> for ReadError {
+    fn from(error: fjall::Error) -> Self {
+        if is_damage(&error) {
+            Self::Corrupt(error.to_string())
+        } else {
+            Self::Io(error.to_string())
+        }
+    }
+}
+
+/// Returns the adapter of a store on fjall.
+#[cfg(test)]
+fn adapter(engine: &crate::DiskEngine) -> Arc<Fjall> {
+    let adapter: Arc<dyn std::any::Any + Send + Sync> = engine.reader.adapter.clone();
+    adapter.downcast().unwrap()
 }

@@ -1,8 +1,9 @@
 //! A node's local storage: the engines that execute [`quorate_core::storage::Command`]s.
 //!
-//! An [`Engine`] is an ordered map with atomic batches. [`FjallEngine`] stores data on disk in a
-//! log-structured merge-tree (O'Neil et al., 1996), and [`MemoryEngine`] is the simulator's disk.
-//! [`Worker`] adds group commit, so that concurrent commands share one sync. Both engines pass the same
+//! An [`Engine`] is an ordered map with atomic batches. [`DiskEngine`] stores data on disk in a
+//! log-structured merge-tree (O'Neil et al., 1996), either fjall or RocksDB. [`MemoryEngine`] is the
+//! simulator's disk.
+//! [`Worker`] adds group commit, so that concurrent commands share one sync. All engines pass the same
 //! conformance tests, and guarantee that:
 //!
 //! - a batch is applied completely or not at all;
@@ -34,21 +35,24 @@ mod commit_loop;
 #[cfg(test)]
 mod conformance;
 mod directory;
-
+pub mod disk;
 pub mod engine;
-pub mod fjall;
-mod journal;
+mod fjall;
 mod mark;
 pub mod memory;
+mod options;
 mod probe;
+#[cfg(feature = "rocksdb")]
+mod rocks;
 pub mod worker;
 
 pub use self::{
     commit_loop::run,
     directory::{FORMAT, OpenError},
+    disk::{DiskEngine, DiskReader, Statistics},
     engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
-    fjall::{FjallEngine, FjallOptions, FjallReader},
     memory::MemoryEngine,
+    options::{DiskOptions, EngineKind},
     probe::fdatasync_probe,
     worker::{Durability, Worker},
 };

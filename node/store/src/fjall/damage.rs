@@ -16,19 +16,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_core::storage::{DATA_LOSS_KEY, Table, Write};
 use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{layout::engine_key, *};
-use crate::journal::{self, Keys};
+use super::{journal::Keys, *};
+use crate::{DiskEngine, Engine as _, Opened, disk::layout::engine_key};
 
 type Acknowledged = BTreeMap<u32, u32>;
 
-fn options() -> FjallOptions {
-    FjallOptions {
+fn options() -> DiskOptions {
+    DiskOptions {
         disk_reserve_bytes: 0,
-        ..FjallOptions::default()
+        ..DiskOptions::default()
     }
 }
 
@@ -43,7 +44,7 @@ fn frame(key: u32, version: u32) -> Bytes {
 }
 
 /// Commits one batch that gives four keys a new version, and records them in `acknowledged`.
-fn group(engine: &mut FjallEngine, acknowledged: &mut Acknowledged, version: u32) {
+fn group(engine: &mut DiskEngine, acknowledged: &mut Acknowledged, version: u32) {
     let keys: Vec<u32> = (0..4).map(|nth| (version * 7 + nth * 13) % 50).collect();
     let writes: Vec<Write> = keys
         .iter()
@@ -58,21 +59,17 @@ fn group(engine: &mut FjallEngine, acknowledged: &mut Acknowledged, version: u32
 }
 
 /// Returns an engine with data in its journal and, if `tables` is set, also in SSTables.
-fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
+fn populated(tables: bool) -> (TempDir, DiskEngine, Acknowledged) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, Opened::default());
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
-    engine
-        .reader
-        .maintenance_queue
-        .change(|state| state.stop = true);
+    engine.reader.queue().change(|state| state.stop = true);
     let mut acknowledged = Acknowledged::new();
     for version in 1..=60 {
         group(&mut engine, &mut acknowledged, version);
         if tables && version % 20 == 0 {
-            engine
-                .reader
+            adapter(&engine)
                 .read(Keyspace::rotate_memtable_and_wait)
                 .unwrap()
                 .unwrap();
@@ -185,7 +182,7 @@ struct Verdict {
 
 /// Opens the damaged directory and reads everything back.
 fn check(dir: &Path, acknowledged: &Acknowledged, what: &str) -> Verdict {
-    let (engine, opened) = FjallEngine::open(dir, options()).expect(what);
+    let (engine, opened) = DiskEngine::open(dir, options()).expect(what);
     let mut verdict = Verdict {
         amnesia: opened.amnesia.is_some(),
         refused: opened.refused.is_some(),
@@ -202,7 +199,7 @@ fn check(dir: &Path, acknowledged: &Acknowledged, what: &str) -> Verdict {
     }
     assert!(verdict.lost == 0 || verdict.amnesia, "{what}: {verdict:?}");
     drop(engine);
-    let (_, again) = FjallEngine::open(dir, options()).expect(what);
+    let (_, again) = DiskEngine::open(dir, options()).expect(what);
     assert_eq!(again.amnesia, opened.amnesia, "{what}: told at every start");
     verdict
 }
@@ -232,12 +229,12 @@ fn a_killed_engine_opens_with_everything() {
 #[test]
 fn a_crash_during_its_creation_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    drop(FjallEngine::open(dir.path(), options()).unwrap());
+    drop(DiskEngine::open(dir.path(), options()).unwrap());
     for victim in files(&dir.path().join("engine"), &|_| true) {
         let copy = kill(dir.path());
         let name = victim.strip_prefix(dir.path()).unwrap();
         fs::remove_file(copy.path().join(name)).unwrap();
-        let (_, opened) = FjallEngine::open(copy.path(), options()).unwrap();
+        let (_, opened) = DiskEngine::open(copy.path(), options()).unwrap();
         assert_eq!(opened, Opened::default(), "without {}", name.display());
     }
 }
@@ -381,7 +378,7 @@ fn amnesia_ends_when_the_node_has_dealt_with_it() {
         .write_all(&bytes[..used(&bytes) / 2])
         .unwrap();
     assert!(check(dir.path(), &acknowledged, "half a journal").amnesia);
-    let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert!(opened.amnesia.is_some());
     let key = Bytes::from_static(DATA_LOSS_KEY);
     engine
@@ -394,7 +391,7 @@ fn amnesia_ends_when_the_node_has_dealt_with_it() {
         )
         .unwrap();
     drop(engine);
-    let (_, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (_, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened.amnesia, None);
 }
 
@@ -403,7 +400,7 @@ fn readers_see_commits_from_other_threads() {
     let (_dir, mut engine, mut acknowledged) = populated(false);
     let reader = engine.reader();
     let key = 7u32 * 61 % 50;
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         scope
             .spawn(|| group(&mut engine, &mut acknowledged, 61))
             .join()
@@ -416,11 +413,11 @@ fn readers_see_commits_from_other_threads() {
 #[test]
 fn a_full_disk_refuses_objects_and_takes_facts_and_deletes() {
     let dir = tempfile::tempdir().unwrap();
-    let options = FjallOptions {
+    let options = DiskOptions {
         disk_reserve_bytes: u64::MAX,
-        ..FjallOptions::default()
+        ..DiskOptions::default()
     };
-    let (mut engine, _) = FjallEngine::open(dir.path(), options).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
     let key = Bytes::from_static(b"key");
     let put = |table| Write::Put {
         table,

@@ -14,13 +14,14 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
-use super::layout::engine_key;
-use crate::journal::{self, Audit, Keys};
+use super::journal::{self, Audit, Keys};
+use crate::{
+    disk::layout::{SEQUENCE_KEY, engine_key},
+    options::{DiskOptions, MIB},
+};
 
-/// The key that stores the number of the last commit. No table has this prefix.
-pub(super) const SEQUENCE_KEY: [u8; 1] = [0];
-
-pub(super) const MIB: u64 = 1024 * 1024;
+/// The maximum size of all journals together, which also bounds the time to reopen.
+const JOURNAL_BYTES_MAX: u64 = 256 * MIB;
 
 /// The number of fjall's threads for flushes and compactions. fjall's default of one per CPU wastes
 /// half of a two-CPU machine: with only two threads, one busy-waits while the other compacts.
@@ -34,59 +35,17 @@ const MEMTABLES_PER_COMPACTION: u8 = 8;
 /// last stay small. fjall merges no SSTable with more than 50 others.
 const LEVEL_RATIOS: [f32; 4] = [8.0, 5.0, 40.0, 10.0];
 
-/// Settings of the engine.
-#[derive(Clone, Copy, Debug)]
-pub struct FjallOptions {
-    /// The size of the block cache. The default is 48 MiB.
-    pub cache_bytes: u64,
-    /// The size at which a memtable is written to disk. 16 MiB. Two are in memory at once, and each
-    /// running compaction may keep two more.
-    pub memtable_bytes_max: u64,
-    /// The target size of a compacted SSTable; the first level holds eight. A store keeps the size with which
-    /// it was created. The default is 32 MiB.
-    pub table_bytes: u64,
-    /// The maximum size of all journals together, which also bounds the time to reopen. The default is
-    /// 256 MiB.
-    pub journal_bytes_max: u64,
-    /// Below this free disk space, records and hints may not grow, so that compaction, deletes and the node's
-    /// own metadata still have room. Below half of it, they can only be removed. The default is 512 MiB.
-    pub disk_reserve_bytes: u64,
-    /// Below this free disk space, the store compacts even to reclaim only a little space. The default
-    /// is 1 GiB.
-    pub disk_low_bytes: u64,
-    /// A store with at most this much live data is compacted as a whole. That blocks other compactions,
-    /// so a larger store rewrites its SSTables one by one. The default is 512 MiB.
-    pub whole_compaction_bytes_max: u64,
-    /// The maximum number of SSTable files kept open. The default is 900.
-    pub open_files_max: usize,
-}
-
-impl Default for FjallOptions {
-    fn default() -> Self {
-        Self {
-            cache_bytes: 48 * MIB,
-            memtable_bytes_max: 16 * MIB,
-            table_bytes: 32 * MIB,
-            journal_bytes_max: 256 * MIB,
-            disk_reserve_bytes: 512 * MIB,
-            disk_low_bytes: 1024 * MIB,
-            whole_compaction_bytes_max: 512 * MIB,
-            open_files_max: 900,
-        }
-    }
-}
-
 /// Opens or creates the database. If `workers` is zero, it neither flushes nor compacts. Returns `None`
 /// if fjall panicked.
 pub(super) fn open(
     engine: &Path,
-    options: FjallOptions,
+    options: DiskOptions,
     workers: usize,
 ) -> Option<fjall::Result<(Database, Keyspace)>> {
     let open = || {
         let db = Database::builder(engine)
             .cache_size(options.cache_bytes)
-            .max_journaling_size(options.journal_bytes_max)
+            .max_journaling_size(JOURNAL_BYTES_MAX)
             .max_cached_files(Some(options.open_files_max))
             .worker_threads_unchecked(workers)
             .open()?;
@@ -98,12 +57,9 @@ pub(super) fn open(
             // fjall would keep this size for ever, so the writer replaces full memtables itself.
             KeyspaceCreateOptions::default()
                 .max_memtable_size(u64::MAX)
-                // A table keeps its format when it moves down, so all levels but 0 have the same. A read
-                // that misses the cache then loads one part of an index or filter, not all of it.
-                .data_block_compression_policy(CompressionPolicy::new([
-                    CompressionType::None,
-                    CompressionType::Lz4,
-                ]))
+                // A table keeps its format when it moves down, as those of sorted writes do.
+                .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+                // A read that misses the cache loads one part of an index or filter, not all of it.
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .compaction_strategy(Arc::new(compaction))

@@ -10,23 +10,21 @@
 
 use std::{
     error::Error,
-    fs, io,
-    sync::Arc,
-    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
 use quorate_core::effect::api::Compaction;
 
-use super::{
-    database::{self, MIB},
-    maintenance_queue::MaintenanceQueue,
-    repair::repair,
-    space::Space,
-    writer::SharedWriter,
+use super::{Fjall, database, repair::repair, space::Space};
+use crate::{
+    disk::{
+        adapter::Adapter as _,
+        maintenance::{MaintenanceQueue, TICK, Threshold},
+        writer::SharedWriter,
+    },
+    options::MIB,
 };
 
-const TICK: Duration = Duration::from_millis(250);
 /// The pause after a search for damage that repaired nothing. Such a search reads every SSTable.
 const SEARCH_PAUSE: Duration = Duration::from_secs(30);
 /// The minimum pause between two measurements of reclaimable disk space. On a nearly full disk,
@@ -43,47 +41,27 @@ const LOOKS: usize = 4;
 /// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
 const REQUESTED_PARTS: u64 = 200;
 
-/// The handle of the engine's maintenance thread. Dropping it stops the thread.
-#[derive(Debug)]
-pub(super) struct MaintenanceThread {
-    queue: Arc<MaintenanceQueue>,
-    thread: Option<JoinHandle<()>>,
+/// Maintains the engine until it closes.
+pub(super) fn run(fjall: &Fjall, writer: &SharedWriter) {
+    let now = Instant::now();
+    let maintenance = Maintenance {
+        fjall,
+        writer,
+        queue: &fjall.queue,
+        search_at: now,
+        look_at: now + LOW_LOOK_PAUSE,
+        calm_until: now + LOOK_PAUSE,
+        looks_left: LOOKS,
+        turn: 0,
+        written_bytes: 0,
+    };
+    maintenance.run();
 }
 
-impl MaintenanceThread {
-    pub(super) fn start(writer: SharedWriter, queue: Arc<MaintenanceQueue>) -> io::Result<Self> {
-        let drafts = writer.lock().directory.drafts();
-        if drafts.exists() {
-            fs::remove_dir_all(drafts)?;
-        }
-        let now = Instant::now();
-        let maintenance = Maintenance {
-            writer,
-            queue: queue.clone(),
-            search_at: now,
-            look_at: now + LOW_LOOK_PAUSE,
-            calm_until: now + LOOK_PAUSE,
-            looks_left: LOOKS,
-            turn: 0,
-            written_bytes: 0,
-        };
-        let thread = thread::Builder::new().name("maintenance".to_owned());
-        let thread = Some(thread.spawn(|| maintenance.run())?);
-        Ok(Self { queue, thread })
-    }
-}
-
-impl Drop for MaintenanceThread {
-    fn drop(&mut self) {
-        self.queue.change(|state| state.stop = true);
-        // Ignore a panic of the thread: the panic hook has already reported it.
-        let _ = self.thread.take().map(JoinHandle::join);
-    }
-}
-
-struct Maintenance {
-    writer: SharedWriter,
-    queue: Arc<MaintenanceQueue>,
+struct Maintenance<'a> {
+    fjall: &'a Fjall,
+    writer: &'a SharedWriter,
+    queue: &'a MaintenanceQueue,
     search_at: Instant,
     /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
@@ -94,7 +72,7 @@ struct Maintenance {
     written_bytes: u64,
 }
 
-impl Maintenance {
+impl Maintenance<'_> {
     fn run(mut self) {
         loop {
             self.queue.sleep(TICK);
@@ -124,14 +102,11 @@ impl Maintenance {
     /// Runs a compaction that fjall has left undone, unless the disk is nearly full or has just failed.
     fn catch_up(&self) -> Result<(), Box<dyn Error>> {
         let free = self.space().free_bytes().unwrap_or(0);
-        let writer = self.writer.lock();
-        let is_safe = free >= writer.options.disk_low_bytes && Instant::now() >= self.search_at;
-        let open = writer
-            .open
-            .clone()
-            .filter(|_| is_safe && writer.dead.is_none());
-        drop(writer);
-        if let Some((db, keyspace)) = open {
+        let is_safe = free >= self.fjall.options.disk_low_bytes && Instant::now() >= self.search_at;
+        if is_safe
+            && self.queue.check().is_ok()
+            && let Ok((db, keyspace)) = self.fjall.handles()
+        {
             database::compact_once(&db, &keyspace)?;
         }
         Ok(())
@@ -139,7 +114,7 @@ impl Maintenance {
 
     /// Finds and repairs a damaged SSTable, if a read or a compaction has failed.
     fn repair(&mut self, is_awaited: bool) {
-        let is_poisoned = is_awaited && self.writer.lock().is_poisoned();
+        let is_poisoned = is_awaited && self.fjall.is_poisoned();
         if !is_awaited && Instant::now() < self.search_at {
             return;
         }
@@ -147,7 +122,7 @@ impl Maintenance {
         if suspect.is_none() && !is_poisoned {
             return;
         }
-        let error = match repair(&self.writer, &suspect.unwrap_or_default()) {
+        let error = match repair(self.fjall, self.writer, &suspect.unwrap_or_default()) {
             // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
             // same damage. If there is other damage, the next read reports it again.
             Ok(true) => return self.queue.state().suspect = None,
@@ -156,7 +131,7 @@ impl Maintenance {
         };
         self.search_at = Instant::now() + SEARCH_PAUSE;
         if is_poisoned {
-            self.writer.lock().die("a compaction or a flush", &error);
+            self.queue.fail("a compaction or a flush", &error);
         } else {
             tracing::warn!(%error, "a read of the store has failed, and nothing was repaired");
         }
@@ -173,7 +148,7 @@ impl Maintenance {
             let is_damage = failure
                 .as_ref()
                 .is_some_and(|error| error.is::<lsm_tree::Error>());
-            if !is_damage || !repair(&self.writer, &[]).unwrap_or(false) {
+            if !is_damage || !repair(self.fjall, self.writer, &[]).unwrap_or(false) {
                 break failure;
             }
         };
@@ -194,41 +169,33 @@ impl Maintenance {
     fn check_dead_space(&mut self) -> Result<(), Box<dyn Error>> {
         let began = Instant::now();
         self.look_at = began + LOW_LOOK_PAUSE;
-        let is_low = self.space().free_bytes()? < self.writer.lock().options.disk_low_bytes;
+        let is_low = self.space().free_bytes()? < self.fjall.options.disk_low_bytes;
         if !is_low && began < self.calm_until {
             return Ok(());
         }
         self.calm_until = began + LOOK_PAUSE;
         let writer = self.writer.lock();
-        let options = writer.options;
+        let options = self.fjall.options;
         let written = writer.written_bytes - self.written_bytes;
         self.written_bytes = writer.written_bytes;
-        let tables: usize = writer.reader.tables_by_level().iter().sum();
+        let tables: usize = self.fjall.statistics().tables_by_level.iter().sum();
         drop(writer);
         self.space().release()?;
-        let is_deferred = !is_low && self.queue.state().is_deferred;
-        self.looks_left = if written > 0 || is_deferred {
+        self.looks_left = if written > 0 {
             LOOKS.max(tables.div_ceil(SAMPLE_TABLES))
         } else {
             self.looks_left.saturating_sub(1)
         };
-        if self.looks_left == 0 || is_deferred {
+        if self.looks_left == 0 {
             return Ok(());
         }
         self.turn += 1;
-        let usages = self.space().measure(SAMPLE_TABLES, self.turn)?;
+        let mut usages = self.space().measure(SAMPLE_TABLES, self.turn)?;
         let took = began.elapsed();
         self.look_at = Instant::now() + LOW_LOOK_PAUSE.max(took * 4);
         self.calm_until = began + (took * 100).clamp(LOOK_PAUSE, LOOK_PAUSE_MAX);
-        // Compact only if at least `least` bytes, and at least 1/`parts` of all bytes, are reclaimable.
-        let (least, parts) = if is_low {
-            (MIB, 50)
-        } else if written < options.memtable_bytes_max {
-            (4 * MIB, 10)
-        } else {
-            // Under heavy writes fjall compacts by itself, so step in only if much space is reclaimable.
-            (256 * MIB, 2)
-        };
+        let Threshold { least, parts } =
+            Threshold::new(is_low, written >= options.memtable_bytes_max);
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         // A dropped bucket fills whole SSTables, however small a part of the store it is.
@@ -237,13 +204,24 @@ impl Maintenance {
             .filter(|usage| usage.dead_bytes > usage.bytes / 2);
         let cheap: u64 = mostly_dead.map(|usage| usage.dead_bytes).sum();
         if cheap >= least || (dead >= least && dead >= bytes / parts) {
+            if !is_low {
+                // A larger store would have to reopen, so it is left to fjall's own compactions.
+                let live_percent = 100 - 100 * dead / bytes;
+                if self.fjall.disk_bytes() / 100 * live_percent > options.whole_compaction_bytes_max
+                {
+                    return Ok(());
+                }
+                if tables > SAMPLE_TABLES {
+                    usages = self.space().measure(usize::MAX, 0)?;
+                }
+            }
             self.space().reclaim(usages, parts * 2)?;
             // The next sample probably has as much.
             self.looks_left = self.looks_left.max(LOOKS);
             self.calm_until = self
                 .calm_until
                 .min(Instant::now() + LOOK_PAUSE.max(began.elapsed() * 4));
-            let mib = self.writer.lock().reader.disk_bytes() / MIB;
+            let mib = self.fjall.disk_bytes() / MIB;
             tracing::info!(mib, "compacted the store");
         }
         Ok(())
@@ -262,8 +240,8 @@ impl Maintenance {
 
     fn space(&self) -> Space<'_> {
         Space {
-            writer: &self.writer,
-            maintenance_queue: &self.queue,
+            writer: self.writer,
+            fjall: self.fjall,
         }
     }
 }

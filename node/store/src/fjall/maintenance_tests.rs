@@ -8,28 +8,30 @@ use std::{
     fs::{self, OpenOptions},
     ops::Range,
     os::unix::fs::FileExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use fjall::AbstractTree as _;
-use quorate_core::storage::{BucketId, Command, Completion, RecordKey, Ticket};
+use quorate_core::storage::{
+    BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
+};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Durability, Worker};
+use crate::{Bounds, DiskEngine, Durability, Engine as _, Worker};
 
 const KEYS: u64 = 600;
 const VALUE_BYTES: usize = 10_000;
 
-fn options() -> FjallOptions {
-    FjallOptions {
+fn options() -> DiskOptions {
+    DiskOptions {
         disk_reserve_bytes: 0,
         // Disable the block cache, so that every read goes to the file.
         cache_bytes: 0,
-        ..FjallOptions::default()
+        ..DiskOptions::default()
     }
 }
 
@@ -63,18 +65,18 @@ fn versions(numbers: Range<u64>, version: u64) -> Vec<Write> {
 }
 
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
-fn table_of(engine: &mut FjallEngine, writes: &[Write]) -> PathBuf {
+fn table_of(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, Persist::Now).unwrap();
-    let keyspace = engine.reader.read(Keyspace::clone).unwrap();
+    let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     let version = keyspace.tree.current_version();
     let newest = version.iter_tables().max_by_key(|table| table.id());
     newest.unwrap().path.to_path_buf()
 }
 
-fn filled(options: FjallOptions) -> (TempDir, FjallEngine, PathBuf) {
+fn filled(options: DiskOptions) -> (TempDir, DiskEngine, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, _) = FjallEngine::open(dir.path(), options).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
     let table = table_of(&mut engine, &versions(0..KEYS, 1));
     (dir, engine, table)
 }
@@ -99,17 +101,17 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let limit = Instant::now() + Duration::from_mins(2);
     while !is_so() {
         assert!(Instant::now() < limit, "{what}: never");
-        std::thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn get(engine: &FjallEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
+fn get(engine: &DiskEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
     engine.get(Table::Objects, &key(number))
 }
 
-fn reopened(dir: &TempDir, engine: FjallEngine) -> FjallEngine {
+fn reopened(dir: &TempDir, engine: DiskEngine) -> DiskEngine {
     drop(engine);
-    let (engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!((opened.amnesia, opened.refused), (None, None));
     engine
 }
@@ -118,17 +120,17 @@ fn reopened(dir: &TempDir, engine: FjallEngine) -> FjallEngine {
 fn the_size_of_memtables_may_change_at_each_start() {
     let dir = tempfile::tempdir().unwrap();
     for (memtable_bytes_max, holds_all) in [(1 << 30, true), (50_000, false), (1 << 30, true)] {
-        let options = FjallOptions {
+        let options = DiskOptions {
             memtable_bytes_max,
             ..options()
         };
-        let (mut engine, _) = FjallEngine::open(dir.path(), options).unwrap();
+        let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
         for number in 0..20 {
             let writes = versions(number..number + 1, 1);
             engine.commit(&writes, Persist::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
-        let size = engine.reader.read(size).unwrap();
+        let size = adapter(&engine).read(size).unwrap();
         assert_eq!(size > 10 * VALUE_BYTES as u64, holds_all, "{size}");
     }
 }
@@ -142,49 +144,9 @@ fn space_comes_back_without_further_writes() {
 }
 
 #[test]
-fn deferred_space_comes_back_afterwards() {
-    let (_dir, mut engine, table) = filled(FjallOptions {
-        disk_low_bytes: 0,
-        ..options()
-    });
-    engine.reader.defer_reclaiming(true);
-    let deletes: Vec<Write> = (0..KEYS).map(delete).collect();
-    engine.commit(&deletes, Persist::Now).unwrap();
-    // The first sample is due after ten seconds.
-    std::thread::sleep(Duration::from_secs(14));
-    assert!(table.exists());
-    engine.reader.defer_reclaiming(false);
-    until("the files shrink", || bytes_beside(&table) < 100_000);
-}
-
-#[test]
-fn a_large_store_reopens_only_in_its_turn() {
-    let (_dir, mut engine, table) = filled(FjallOptions {
-        whole_compaction_bytes_max: 0,
-        disk_low_bytes: 0,
-        ..options()
-    });
-    engine.reader.set_reopen_allowed(false);
-    let deletes: Vec<Write> = (100..KEYS).map(delete).collect();
-    engine.commit(&deletes, Persist::Now).unwrap();
-    let before = bytes_beside(&table);
-    engine.reader.compact(1);
-    until("the draft is begun", || {
-        engine.reader.compaction().percent >= 50
-    });
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(engine.reader.compaction().fulfilled, 0);
-    engine.reader.set_reopen_allowed(true);
-    until("the compaction ends", || {
-        engine.reader.compaction().fulfilled == 1
-    });
-    assert!(bytes_beside(&table) < before / 2);
-}
-
-#[test]
 fn samples_give_back_the_space_of_a_store_with_many_tables() {
     const MANY: u64 = 3 * KEYS;
-    let options = FjallOptions {
+    let options = DiskOptions {
         whole_compaction_bytes_max: 0,
         // On a nearly full disk, samples follow each other quickly, and 1 MiB is worth reclaiming.
         disk_low_bytes: u64::MAX,
@@ -192,7 +154,7 @@ fn samples_give_back_the_space_of_a_store_with_many_tables() {
     };
     let (dir, mut engine, table) = filled(options);
     table_of(&mut engine, &versions(KEYS..MANY, 1));
-    let tables = engine.reader.read(|keyspace| {
+    let tables = adapter(&engine).read(|keyspace| {
         keyspace.tree.major_compact(400_000, 0).unwrap();
         keyspace.tree.table_count()
     });
@@ -213,7 +175,7 @@ fn samples_give_back_the_space_of_a_store_with_many_tables() {
 #[test]
 fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
     for whole_compaction_bytes_max in [u64::MAX, 0] {
-        let options = FjallOptions {
+        let options = DiskOptions {
             whole_compaction_bytes_max,
             ..options()
         };
@@ -313,7 +275,7 @@ fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
     let (dir, mut engine, _) = filled(options());
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
     table_of(&mut engine, &small.collect::<Vec<_>>());
-    let compact = |engine: &FjallEngine, wish| {
+    let compact = |engine: &DiskEngine, wish| {
         engine.reader.compact(wish);
         until("the compaction ends", || {
             engine.reader.compaction().fulfilled == wish
@@ -321,8 +283,7 @@ fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
         assert_eq!(engine.reader.compaction().failure, None);
     };
     compact(&engine, 1);
-    let version = engine
-        .reader
+    let version = adapter(&engine)
         .read(|keyspace| keyspace.tree.current_version())
         .unwrap();
     let table = version.iter_tables().next().unwrap();
@@ -350,7 +311,7 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
         engine
             .commit(&versions(0..1, version), Persist::Now)
             .unwrap();
-        drop(engine.reader.read(Keyspace::rotate_memtable_and_wait));
+        drop(adapter(&engine).read(Keyspace::rotate_memtable_and_wait));
     }
     until("a commit has waited for the repair", || {
         engine.commit(&versions(1..2, 2), Persist::Now).unwrap();
@@ -386,7 +347,7 @@ fn the_nodes_own_state_is_repaired_from_memory_or_reported_as_lost() {
             });
         }
         drop(engine);
-        let (engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
+        let (engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
         assert_eq!(
             (opened.amnesia.is_none(), opened.refused),
             (is_running, None)
@@ -398,10 +359,11 @@ fn the_nodes_own_state_is_repaired_from_memory_or_reported_as_lost() {
 #[test]
 fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
     let dir = TempDir::new().unwrap();
-    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let reader = engine.reader();
-    let waits = reader.read(|_| {
-        let waits = [reader.present_reads(), reader.present_reads()];
+    let fjall = adapter(&engine);
+    let waits = fjall.read(|_| {
+        let waits = [fjall.present_reads(), fjall.present_reads()];
         engine
             .commit(&[put(1, "new".into())], Persist::Now)
             .unwrap();
@@ -423,11 +385,8 @@ fn put_in(bucket: u64, token: u64) -> Write {
 #[test]
 fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
-    engine
-        .reader
-        .maintenance_queue
-        .change(|state| state.stop = true);
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
+    engine.reader.queue().change(|state| state.stop = true);
     let writes: Vec<_> = (0..30).map(|token| put_in(1 + token % 3, token)).collect();
     let table = table_of(&mut engine, &writes);
     damage(&table, &value(16, 2)[..32]);
@@ -453,13 +412,12 @@ fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage
 #[test]
 fn commits_go_on_if_the_engine_starts_no_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
-    engine
-        .reader
-        .maintenance_queue
-        .change(|state| state.stop = true);
-    engine.writer.lock().reopen(0, || Ok(())).unwrap();
-    let keyspace = engine.reader.read(Keyspace::clone).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
+    engine.reader.queue().change(|state| state.stop = true);
+    adapter(&engine)
+        .reopen(&engine.writer.lock(), 0, || Ok(()))
+        .unwrap();
+    let keyspace = adapter(&engine).read(Keyspace::clone).unwrap();
     for version in 0..40 {
         engine
             .commit(&versions(0..1, version), Persist::Later)
@@ -476,7 +434,7 @@ fn commits_go_on_if_the_engine_starts_no_compaction() {
 #[test]
 fn pages_by_token_are_the_same_as_from_one_sorted_map() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut engine, _) = FjallEngine::open(dir.path(), options()).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let mut model = crate::MemoryEngine::new();
     let mut random = Pcg64Mcg::new(1);
     // Buckets and token ranges are uneven, so that the guesses of the merge are often wrong.

@@ -77,7 +77,11 @@ mod tests {
     };
 
     use super::*;
-    use crate::fjall::{FjallOptions, FjallReader, database, layout::engine_key};
+    use crate::{
+        DiskOptions, DiskReader, EngineKind,
+        disk::layout::engine_key,
+        fjall::{Fjall, database},
+    };
 
     const KEYS: u32 = 5_000;
     const MARKERS_MAX: usize = 100;
@@ -87,7 +91,7 @@ mod tests {
     }
 
     /// Scans the whole table in pages. Returns the live keys, and the most keys that a page has passed.
-    fn follow(reader: &FjallReader, reverse: bool, items_max: usize) -> (Vec<u32>, u32) {
+    fn follow(reader: &DiskReader, reverse: bool, items_max: usize) -> (Vec<u32>, u32) {
         let mut bounds = Bounds {
             reverse,
             items_max,
@@ -121,8 +125,8 @@ mod tests {
     fn a_scan_stops_among_markers_and_the_next_one_goes_on_from_there() {
         let directory = tempfile::tempdir().unwrap();
         // Without workers, no compaction removes the markers.
-        let opened = database::open(directory.path(), FjallOptions::default(), 0);
-        let (_db, keyspace) = opened.unwrap().unwrap();
+        let opened = database::open(directory.path(), DiskOptions::default(), 0);
+        let (db, keyspace) = opened.unwrap().unwrap();
         let stored = |number| engine_key(Table::Hints, &key(number));
         let flush = || keyspace.tree.flush_active_memtable(0).unwrap();
         for number in 0..KEYS {
@@ -141,7 +145,12 @@ mod tests {
         }
         // A key that has a marker in a file is live again in the memtable.
         keyspace.insert(stored(KEYS - 1), "again").unwrap();
-        let reader = FjallReader::new(keyspace.clone());
+        let fjall = Fjall::new(
+            (db, keyspace),
+            directory.path().into(),
+            DiskOptions::default(),
+        );
+        let reader = DiskReader::new(std::sync::Arc::new(fjall), EngineKind::Fjall);
         let live: Vec<u32> = (0..KEYS).filter(is_kept).chain([KEYS - 1]).collect();
         for (reverse, items_max) in [(false, 1), (false, 60), (true, 1), (true, 60)] {
             let (mut found, widest) = follow(&reader, reverse, items_max);

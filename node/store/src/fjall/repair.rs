@@ -23,12 +23,17 @@ use quorate_core::storage::{
 };
 
 use super::{
+    Fjall,
     database::{WORKERS, is_damage},
     draft::Draft,
-    layout::{self, engine_key, store_key},
-    writer::{SharedWriter, Writer},
 };
-use crate::engine::Persist;
+use crate::{
+    disk::{
+        layout::{self, engine_key, store_key},
+        writer::{SharedWriter, Writer},
+    },
+    engine::Persist,
+};
 
 /// The error number of a sector that the disk cannot read.
 const EIO: i32 = 5;
@@ -40,12 +45,13 @@ type Lost = RangeInclusive<Slice>;
 
 /// Looks for a damaged SSTable, first among those that cover the key `suspect`, and repairs it. Returns
 /// false if none is damaged.
-pub(super) fn repair(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dyn Error>> {
-    let (open, drafts) = {
-        let writer = writer.lock();
-        (writer.open.clone(), writer.directory.drafts())
-    };
-    let (db, keyspace) = open.ok_or("the store is closed")?;
+pub(super) fn repair(
+    fjall: &Fjall,
+    writer: &SharedWriter,
+    suspect: &[u8],
+) -> Result<bool, Box<dyn Error>> {
+    let drafts = writer.lock().directory.drafts();
+    let (db, keyspace) = fjall.handles()?;
     // Check newer SSTables first, because compactions read them most often.
     let mut files: Vec<File> = keyspace
         .tree
@@ -60,12 +66,11 @@ pub(super) fn repair(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<
     else {
         return Ok(false);
     };
-    let maintenance_queue = writer.lock().reader.maintenance_queue.clone();
     // A disk that is briefly detached fails in the same way as a bad sector, so wait and see.
     for _ in 0..BAD_SECTOR_SECONDS {
         match check(&file, suspect) {
             Err(error) if !is_bad_sector(&error) => break,
-            Err(_) if !maintenance_queue.state().stop => thread::sleep(Duration::from_secs(1)),
+            Err(_) if !fjall.queue.state().stop => thread::sleep(Duration::from_secs(1)),
             Err(_) | Ok(()) => return Ok(false),
         }
     }
@@ -75,22 +80,18 @@ pub(super) fn repair(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<
     let mut writer = writer.lock();
     // Reopen without compaction threads: a compaction could hit the damage, and fjall would then refuse
     // the commit below.
-    writer
-        .reopen(0, || Ok(()))
-        .map_err(|halt| halt.to_string())?;
+    fjall.reopen(&writer, 0, || Ok(()))?;
+    let keyspace = fjall.handles()?.1;
     let commit = lost
         .iter()
-        .flat_map(|lost| make_up_for(&writer, lost))
+        .flat_map(|lost| make_up_for(&writer, &keyspace, lost))
         .collect::<Vec<_>>();
-    writer
-        .commit(&commit, Persist::Now)
-        .map_err(|halt| halt.to_string())?;
+    drop(keyspace);
+    writer.commit(&commit, Persist::Now)?;
     let kept = writer.directory.unused("engine.damaged-");
     let original = draft.original.clone();
     let kept = fs::hard_link(&original, &kept).ok().map(|()| kept);
-    writer
-        .reopen(WORKERS, || draft.install())
-        .map_err(|halt| halt.to_string())?;
+    fjall.reopen(&writer, WORKERS, || draft.install())?;
     tracing::error!(
         file = %original.display(),
         lost_ranges = lost.len(),
@@ -184,7 +185,7 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
 
 /// Returns the writes that record the loss of the key range `lost`. They must be durable before the
 /// damaged SSTable is replaced.
-fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
+fn make_up_for(writer: &Writer, keyspace: &Keyspace, lost: &Lost) -> Vec<Write> {
     let put = |table, key: &[u8], value| Write::Put {
         table,
         key: Bytes::copy_from_slice(key),
@@ -198,11 +199,7 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
     let end = lost.end();
     let meets = |table: Table| first[0] <= table as u8 && table as u8 <= end[0];
     let mut batch = Vec::new();
-    for key in writer
-        .open
-        .iter()
-        .flat_map(|(_, keyspace)| hidden(keyspace, lost))
-    {
+    for key in hidden(keyspace, lost) {
         let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
         match table {
             Some(table) if table.holds_records() => {

@@ -6,7 +6,7 @@
 //! - A small store is compacted as a whole, if the disk has room for its live data.
 //! - Otherwise each table with dead values is replaced by a draft without them. That needs room for
 //!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
-//!   compacts them.
+//!   compacts them. Reopening pauses requests, so this is for a nearly full disk or an operator's request.
 //!
 //! Not decided here: when that happens (`maintenance`).
 #![expect(
@@ -23,12 +23,8 @@ use std::{
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
-use super::{
-    database::{MIB, WORKERS},
-    draft::Draft,
-    maintenance_queue::MaintenanceQueue,
-    writer::SharedWriter,
-};
+use super::{Fjall, database::WORKERS, draft::Draft};
+use crate::{disk::writer::SharedWriter, options::MIB};
 
 /// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
 const READS_AWAITED_MS: u32 = 5_000;
@@ -36,8 +32,6 @@ const READS_AWAITED_MS: u32 = 5_000;
 const SAMPLE_BYTES: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
 const FLUSH_WAIT: Duration = Duration::from_secs(10);
-
-const TURN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
@@ -58,7 +52,7 @@ impl Usage {
 /// The handles with which the maintenance thread measures and reclaims disk space.
 pub(super) struct Space<'a> {
     pub(super) writer: &'a SharedWriter,
-    pub(super) maintenance_queue: &'a MaintenanceQueue,
+    pub(super) fjall: &'a Fjall,
 }
 
 impl Space<'_> {
@@ -90,7 +84,7 @@ impl Space<'_> {
     pub(super) fn reclaim(&self, mut usages: Vec<Usage>, parts: u64) -> SpaceResult<()> {
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         let live = self.keyspace()?.disk_space().saturating_sub(dead);
-        let options = self.writer.lock().options;
+        let options = self.fjall.options;
         // Leave a wide margin: writes go on during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
         if fits && live <= options.whole_compaction_bytes_max {
@@ -103,34 +97,12 @@ impl Space<'_> {
         let mut done = 0;
         while done < usages.len() {
             let drafts = self.draft_some(&usages, &mut done)?;
-            // A small store reopens in a moment.
-            if live > options.whole_compaction_bytes_max {
-                self.await_turn(options.disk_low_bytes)?;
-            }
             let mut writer = self.writer.lock();
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.
-            writer.flush().map_err(|halt| halt.to_string())?;
+            writer.flush()?;
             let install = || drafts.into_iter().try_for_each(Draft::install);
-            writer
-                .reopen(WORKERS, install)
-                .map_err(|halt| halt.to_string())?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the store may pause, or the disk is nearly full. Fails if damage must be repaired first.
-    fn await_turn(&self, disk_low_bytes: u64) -> SpaceResult<()> {
-        while self.free_bytes()? >= disk_low_bytes {
-            let state = self.maintenance_queue.state();
-            if !state.must_not_reopen {
-                break;
-            }
-            if state.is_urgent() || state.suspect.is_some() {
-                return Err("it was interrupted".into());
-            }
-            drop(state);
-            self.maintenance_queue.sleep(TURN_CHECK_INTERVAL);
+            self.fjall.reopen(&writer, WORKERS, install)?;
         }
         Ok(())
     }
@@ -201,7 +173,7 @@ impl Space<'_> {
     /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
     /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
     fn step(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
-        let mut state = self.maintenance_queue.state();
+        let mut state = self.fjall.queue.state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
         if state.is_urgent() {
             return Err("it was interrupted".into());
@@ -212,9 +184,9 @@ impl Space<'_> {
     /// Returns the oldest sequence number that a present or future read can see.
     fn oldest_reader(&self) -> SpaceResult<SeqNo> {
         let writer = self.writer.lock();
-        let (db, _) = writer.open.as_ref().ok_or("the store is closed")?;
+        let (db, _) = self.fjall.handles()?;
         let oldest = db.visible_seqno();
-        let have_ended = writer.reader.present_reads();
+        let have_ended = self.fjall.present_reads();
         // Commits and new reads go on meanwhile, because a read may hang.
         drop(writer);
         for _ in 0..READS_AWAITED_MS {
@@ -227,8 +199,7 @@ impl Space<'_> {
     }
 
     fn keyspace(&self) -> SpaceResult<Keyspace> {
-        let open = self.writer.lock().open.clone();
-        Ok(open.ok_or("the store is closed")?.1)
+        Ok(self.fjall.handles()?.1)
     }
 }
 

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fjall::Slice;
 use quorate_core::{
     model::key::successor,
     storage::{
@@ -19,23 +18,23 @@ use quorate_core::{
     },
 };
 
-use super::layout::store_key;
+use super::{adapter::Entry, layout::store_key};
 
 /// The buckets that may have records. The list is not stored, so it cannot differ from the records.
 #[derive(Debug, Default)]
-pub(super) struct Buckets {
+pub(crate) struct Buckets {
     /// For each bucket, the number of the last commit that put a record. Zero if that was before the start.
     last_put: BTreeMap<BucketId, u64>,
     /// How many commits have begun. All but the last have ended.
     commits: u64,
     /// True once the buckets from before the start are in the list.
     is_complete: bool,
-    pub(super) density: Option<Density>,
+    pub(crate) density: Option<Density>,
 }
 
 /// What the last full page was like. It changes only the cost of a merge, never its result.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Density {
+pub(crate) struct Density {
     densest: BucketId,
     tokens_per_record: u64,
     tokens_per_byte: u64,
@@ -43,7 +42,7 @@ pub(super) struct Density {
 
 impl Density {
     /// Returns a store key within the bounds, a little beyond the likely end of the page.
-    pub(super) fn likely_end(self, bounds: &Bounds) -> Option<Bytes> {
+    pub(crate) fn likely_end(self, bounds: &Bounds) -> Option<Bytes> {
         let by_records = self
             .tokens_per_record
             .saturating_mul(bounds.items_max as u64);
@@ -58,7 +57,7 @@ impl Density {
 
 impl Buckets {
     /// Adds the buckets of a commit, before any read can see it.
-    pub(super) fn begin_commit(&mut self, writes: &[Write]) {
+    pub(crate) fn begin_commit(&mut self, writes: &[Write]) {
         self.commits += 1;
         for write in writes {
             if let Write::Put {
@@ -72,12 +71,12 @@ impl Buckets {
         }
     }
 
-    pub(super) const fn commits(&self) -> u64 {
+    pub(crate) const fn commits(&self) -> u64 {
         self.commits
     }
 
     /// Adds the buckets that a search of the whole store has found.
-    pub(super) fn complete(&mut self, found: Vec<BucketId>) {
+    pub(crate) fn complete(&mut self, found: Vec<BucketId>) {
         for bucket in found {
             self.last_put.entry(bucket).or_default();
         }
@@ -86,14 +85,14 @@ impl Buckets {
 
     /// Forgets a bucket that a scan has found empty, unless the scan may have missed a put. `commits` had
     /// begun before the scan.
-    pub(super) fn forget(&mut self, bucket: BucketId, commits: u64) {
+    pub(crate) fn forget(&mut self, bucket: BucketId, commits: u64) {
         if self.last_put.get(&bucket).is_some_and(|put| *put < commits) {
             self.last_put.remove(&bucket);
         }
     }
 
     /// Returns all buckets, the densest first. `None` until the list is complete.
-    pub(super) fn list(&self) -> Option<Vec<BucketId>> {
+    pub(crate) fn list(&self) -> Option<Vec<BucketId>> {
         let mut buckets: Vec<_> = self.last_put.keys().copied().collect();
         buckets.sort_by_key(|bucket| {
             self.density
@@ -104,19 +103,19 @@ impl Buckets {
 }
 
 /// The first records of a range, among the buckets that were read so far.
-pub(super) struct Merge {
+pub(crate) struct Merge {
     /// The part of the range in which another bucket may have records for the page.
-    pub(super) bounds: Bounds,
-    /// fjall's keys and values, in the order of the scan after a trim.
-    pub(super) entries: Vec<(Slice, Slice)>,
+    pub(crate) bounds: Bounds,
+    /// The engine's keys and values, in the order of the scan after a trim.
+    pub(crate) entries: Vec<Entry>,
     /// The bytes of the store keys and values in `entries`.
     bytes: usize,
     /// True if the range has more records, or damage.
-    pub(super) more: bool,
+    pub(crate) more: bool,
 }
 
 impl Merge {
-    pub(super) const fn new(bounds: Bounds) -> Self {
+    pub(crate) const fn new(bounds: Bounds) -> Self {
         Self {
             bounds,
             entries: Vec::new(),
@@ -126,7 +125,7 @@ impl Merge {
     }
 
     /// Adds the first records that a bucket has within `bounds`. `more` is true if it may have others.
-    pub(super) fn add(&mut self, entries: Vec<(Slice, Slice)>, more: bool) {
+    pub(crate) fn add(&mut self, entries: Vec<Entry>, more: bool) {
         let cut_off = entries.last().filter(|_| more).map(|(key, _)| key.clone());
         self.bytes += entries.iter().map(entry_bytes).sum::<usize>();
         self.entries.extend(entries);
@@ -139,7 +138,7 @@ impl Merge {
     }
 
     /// Sorts the records, and drops those beyond one page or after the key `cut_off`.
-    pub(super) fn trim(&mut self, cut_off: Option<&Slice>) {
+    pub(crate) fn trim(&mut self, cut_off: Option<&Bytes>) {
         let reverse = self.bounds.reverse;
         // A stable sort makes use of the sorted runs.
         self.entries.sort_by(|(left, _), (right, _)| {
@@ -171,13 +170,13 @@ impl Merge {
     }
 
     /// Returns the density of the page, if it is full.
-    pub(super) fn density(&self) -> Option<Density> {
+    pub(crate) fn density(&self) -> Option<Density> {
         let mut counts = BTreeMap::<BucketId, usize>::new();
         for (key, _) in self.entries.iter().filter(|_| self.more) {
             *counts.entry(bucket_of(store_key(key))).or_default() += 1;
         }
         let (densest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        let token = |(key, _): &(Slice, Slice)| token_of(store_key(key));
+        let token = |(key, _): &Entry| token_of(store_key(key));
         let tokens = token(self.entries.first()?).abs_diff(token(self.entries.last()?));
         Some(Density {
             densest,
@@ -188,7 +187,7 @@ impl Merge {
 }
 
 /// Returns the size of an entry's store key and value.
-pub(super) fn entry_bytes((key, value): &(Slice, Slice)) -> usize {
+pub(crate) fn entry_bytes((key, value): &Entry) -> usize {
     store_key(key).len() + value.len()
 }
 

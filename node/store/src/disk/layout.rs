@@ -1,4 +1,4 @@
-//! Decides under which key fjall stores an entry.
+//! Decides under which key an engine stores an entry.
 //!
 //! ```text
 //! records        table u8 | bucket u64 | store key
@@ -19,21 +19,24 @@ use quorate_core::{
     },
 };
 
-/// Returns fjall's key for a store key.
-pub(super) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
+/// The key that stores the number of the last commit. No table has this prefix.
+pub(crate) const SEQUENCE_KEY: [u8; 1] = [0];
+
+/// Returns the engine's key for a store key.
+pub(crate) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
     key_in_bucket(table, bucket_of(key), key)
 }
 
 /// Reverses [`engine_key`].
-pub(super) fn store_key(engine_key: &[u8]) -> &[u8] {
+pub(crate) fn store_key(engine_key: &[u8]) -> &[u8] {
     let is_record = engine_key.first() == Some(&(Table::Objects as u8));
     let prefix_bytes = if is_record { 9 } else { 1 };
     engine_key.get(prefix_bytes..).unwrap_or_default()
 }
 
-/// Returns fjall's key for a key or a bound. Only the table of records has buckets.
-pub(super) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
-    // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
+/// Returns the engine's key for a key or a bound. Only the table of records has buckets.
+pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+    // A bound may come from a client's cursor, and fjall panics at very long ones. No stored key
     // lies between a bound and its first bytes, if those are more than any key has.
     let key = &key[..key.len().min(KEY_BYTES_MAX + 1)];
     let mut full = Vec::with_capacity(9 + key.len());
@@ -45,8 +48,8 @@ pub(super) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u
     full
 }
 
-/// Returns fjall's keys for a scan. A scan of records must name its bucket.
-pub(super) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
+/// Returns the engine's keys for a scan. A scan of records must name its bucket.
+pub(crate) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
     let key = |bound: &[u8]| key_in_bucket(table, bounds.only.unwrap_or(BucketId(0)), bound);
     let end = match &bounds.end[..] {
         [] => past_prefix(&key(&[])).to_vec(),
@@ -57,7 +60,7 @@ pub(super) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
 
 /// Returns the gaps that cover the lost keys of `table`, which has records or pieces. `buckets` are all that
 /// had records, if they are known.
-pub(super) fn gaps(
+pub(crate) fn gaps(
     table: Table,
     lost: RangeInclusive<&[u8]>,
     buckets: Option<&[BucketId]>,

@@ -1,0 +1,144 @@
+//! What the store needs of an engine: one ordered map of bytes, with atomic batches.
+
+use std::{any::Any, fmt, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+
+use super::{maintenance::MaintenanceQueue, statistics::Statistics, writer::SharedWriter};
+use crate::{
+    directory::OpenError,
+    engine::{CommitError, Persist, Trimmed},
+};
+
+/// An [engine key](super::layout) and its value.
+pub(crate) type Entry = (Bytes, Bytes);
+/// The entries of a range. The caller must stop at the first error.
+pub(crate) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, ReadError>> + 'a>;
+
+/// An open engine. Any thread may read; only the holder of the [`SharedWriter`] writes.
+pub(crate) trait Adapter: Any + Send + Sync {
+    /// Begins a read. A thread must not hold two views at once.
+    fn view(&self) -> Box<dyn View + '_>;
+
+    /// Reports that a read from `key` on has failed, and for how long it has been retried.
+    fn report_failed_read(&self, key: &[u8], error: &ReadError, retried: Duration);
+
+    /// Delays a batch of this many bytes, for an engine that does not limit its backlog by itself.
+    fn throttle(&self, _bytes: usize) -> Result<(), Halt> {
+        Ok(())
+    }
+
+    /// Applies the whole batch or nothing. Even with [`Persist::Later`], the batch survives `kill -9`.
+    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt>;
+
+    /// Makes every earlier batch durable.
+    fn sync(&self) -> Result<(), Halt>;
+
+    /// Returns the free disk space, in bytes, without which the engine could not reclaim any.
+    fn compaction_room(&self) -> u64 {
+        0
+    }
+
+    /// Returns the bytes of SSTables and memtables.
+    fn disk_bytes(&self) -> u64;
+
+    fn statistics(&self) -> Statistics;
+
+    fn queue(&self) -> &MaintenanceQueue;
+
+    /// Serves the [queue](Self::queue) and reclaims space, until the queue says to stop.
+    fn maintain(&self, writer: &SharedWriter);
+
+    /// Ends the engine's background work. No write follows.
+    fn close(&self);
+}
+
+/// Read access to an engine. It is not a snapshot: each call sees the latest batches.
+pub(crate) trait View {
+    /// Returns `None` only if the key is certainly absent.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
+
+    /// Iterates over a range. The iterator ends without an error only if it has returned every entry.
+    fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_>;
+
+    /// Returns a stored or deleted key about `entries` into the range, if a scan could otherwise pass more
+    /// than `markers_max` deletion markers. An engine that compacts such runs away needs no horizon.
+    fn horizon(
+        &self,
+        _range: &Range<Vec<u8>>,
+        _reverse: bool,
+        _entries: usize,
+        _markers_max: usize,
+    ) -> Option<Bytes> {
+        None
+    }
+}
+
+/// One commit.
+pub(crate) struct Batch<'a> {
+    /// The number of the commit, which `changes` also stores.
+    pub(crate) sequence: u64,
+    /// Distinct engine keys with their new values. `None` deletes the key.
+    pub(crate) changes: Vec<(Vec<u8>, Option<&'a [u8]>)>,
+}
+
+/// Why an engine could not read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    /// Another attempt would fail too.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The operating system reported an error, which may pass.
+    #[error("{0}")]
+    Io(String),
+}
+
+/// Why an engine did not write or sync.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Halt {
+    /// The engine refuses everything until the maintenance thread has repaired it. Nothing was written.
+    #[error("a compaction or a flush has failed")]
+    Poisoned,
+    #[error(transparent)]
+    Error(CommitError),
+}
+
+/// An engine that has just been opened.
+pub(crate) struct Started {
+    pub(crate) adapter: Arc<dyn Adapter>,
+    /// The number of its last commit.
+    pub(crate) sequence: u64,
+    /// The evidence, if commits before the last one are missing.
+    pub(crate) hole: Option<String>,
+    pub(crate) trimmed: Option<Trimmed>,
+}
+
+/// Why an engine did not open.
+pub(crate) enum NotStarted {
+    /// Its files must be set aside. `has_commits` is true if they are known to have held a commit.
+    Corrupt { reason: String, has_commits: bool },
+    /// Its files may be intact.
+    Error(OpenError),
+}
+
+impl NotStarted {
+    pub(crate) fn corrupt(reason: &(impl fmt::Display + ?Sized), has_commits: bool) -> Self {
+        let reason = reason.to_string();
+        Self::Corrupt {
+            reason,
+            has_commits,
+        }
+    }
+}
+
+/// Reads a commit number. An absent one is zero.
+pub(crate) fn read_number(view: &dyn View, key: &[u8]) -> Result<u64, ReadError> {
+    let Some(value) = view.get(key)? else {
+        return Ok(0);
+    };
+    let invalid = |_| ReadError::Corrupt("the last commit number has an invalid length".into());
+    value[..]
+        .try_into()
+        .map(u64::from_le_bytes)
+        .map_err(invalid)
+}

@@ -1,0 +1,139 @@
+//! The maintenance thread, and the requests that readers and the writer make of it. The adapter does the work.
+
+use std::{
+    fmt, io,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use quorate_core::effect::api::Compaction;
+
+use super::{
+    adapter::{Adapter, Halt},
+    writer::SharedWriter,
+};
+use crate::{engine::CommitError, options::MIB};
+
+/// How often the maintenance thread looks for work.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+
+/// The handle of the maintenance thread. Dropping it stops the thread, and closes the engine.
+pub(super) struct MaintenanceThread {
+    writer: SharedWriter,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl MaintenanceThread {
+    pub(super) fn start(adapter: Arc<dyn Adapter>, writer: SharedWriter) -> io::Result<Self> {
+        let shared = writer.clone();
+        let thread = thread::Builder::new().name("maintenance".to_owned());
+        let thread = Some(thread.spawn(move || adapter.maintain(&shared))?);
+        Ok(Self { writer, thread })
+    }
+}
+
+impl Drop for MaintenanceThread {
+    fn drop(&mut self) {
+        // The lock keeps a repair from being cut in two.
+        let writer = self.writer.lock();
+        writer.reader.queue().change(|state| state.stop = true);
+        writer.reader.adapter.close();
+        drop(writer);
+        // Ignore a panic of the thread: the panic hook has already reported it.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// A compaction is worth its cost if it frees `least` bytes, and 1/`parts` of the bytes that it reads.
+#[derive(Clone, Copy)]
+pub(crate) struct Threshold {
+    pub(crate) least: u64,
+    pub(crate) parts: u64,
+}
+
+impl Threshold {
+    pub(crate) const fn new(is_disk_low: bool, is_busy: bool) -> Self {
+        let (least, parts) = if is_disk_low {
+            (MIB, 50)
+        } else if is_busy {
+            // Under heavy writes an engine compacts by itself.
+            (256 * MIB, 2)
+        } else {
+            (4 * MIB, 10)
+        };
+        Self { least, parts }
+    }
+}
+
+/// The state that the maintenance thread shares with other threads, and its condition variable.
+#[derive(Debug, Default)]
+pub(crate) struct MaintenanceQueue {
+    state: Mutex<MaintenanceState>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct MaintenanceState {
+    /// True once the engine closes.
+    pub(crate) stop: bool,
+    /// The key at which a read or scan has failed. The search for a damaged SSTable starts there.
+    pub(crate) suspect: Option<Vec<u8>>,
+    /// True while the writer waits for the maintenance thread to look for damage.
+    pub(crate) is_awaited: bool,
+    /// Why the store refuses all further commits.
+    pub(crate) failure: Option<String>,
+    /// Compaction requests are numbered; this is the number of the latest one.
+    pub(crate) wished: u64,
+    pub(crate) compaction: Compaction,
+}
+
+impl MaintenanceState {
+    /// True if the maintenance thread must interrupt its compaction: the engine closes, or the writer
+    /// waits.
+    pub(crate) const fn is_urgent(&self) -> bool {
+        self.stop || self.is_awaited
+    }
+}
+
+impl MaintenanceQueue {
+    pub(crate) fn state(&self) -> MutexGuard<'_, MaintenanceState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and wakes the threads that wait for that.
+    pub(crate) fn change(&self, change: impl FnOnce(&mut MaintenanceState)) {
+        change(&mut self.state());
+        self.changed.notify_all();
+    }
+
+    /// Refuses all further commits.
+    pub(crate) fn fail(&self, what: &str, error: &impl fmt::Display) -> Halt {
+        let mut state = self.state();
+        let reason = state
+            .failure
+            .get_or_insert_with(|| format!("{what} failed: {error}"));
+        Halt::Error(CommitError::Failed(reason.clone()))
+    }
+
+    /// Returns the error of the first call of [`fail`](Self::fail), if there was one.
+    pub(crate) fn check(&self) -> Result<(), Halt> {
+        let failed = |reason| Err(Halt::Error(CommitError::Failed(reason)));
+        self.state().failure.clone().map_or(Ok(()), failed)
+    }
+
+    /// Blocks until the maintenance thread has looked for damaged SSTables, and has repaired what it could.
+    pub(crate) fn await_repair(&self) {
+        self.change(|state| state.is_awaited = true);
+        drop(
+            self.changed
+                .wait_while(self.state(), |state| state.is_awaited),
+        );
+    }
+
+    /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.
+    pub(crate) fn sleep(&self, time: Duration) {
+        let is_idle = |state: &mut MaintenanceState| !state.is_urgent();
+        drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
+    }
+}

@@ -1,0 +1,224 @@
+//! Commits batches: numbers them, keeps the disk reserve, and writes the mark.
+//!
+//! The writer keeps a copy of the node's own state in memory. No other replica has that state, so the
+//! copy is the only way to repair it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_core::storage::{
+    Table, Unreadable, Write,
+    gap::Gap,
+    quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
+};
+
+use super::{
+    adapter::{Batch, Halt},
+    layout::{SEQUENCE_KEY, engine_key},
+    reader::DiskReader,
+};
+use crate::{
+    directory::Directory,
+    engine::{Bounds, CommitError, Persist},
+    mark::Mark,
+    options::DiskOptions,
+};
+
+/// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
+/// larger clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
+const GROWTH_BYTES_MAX: usize = 256;
+
+/// With this many times the reserve free, every compaction has room, and the engine is not asked.
+const AMPLE_RESERVES: u64 = 32;
+
+/// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
+pub(crate) struct Writer {
+    pub(crate) reader: DiskReader,
+    pub(super) mark: Mark,
+    /// The number of the last commit ever made. The next commit gets the following number.
+    pub(crate) sequence: u64,
+    pub(crate) unsynced: bool,
+    /// An in-memory copy of the `Meta` table, without quarantined records. None until the table has
+    /// been read.
+    pub(crate) meta: Option<BTreeMap<Bytes, Bytes>>,
+    /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
+    pub(crate) written_bytes: u64,
+    pub(crate) options: DiskOptions,
+    // Must be the last field, so that the data directory stays locked until the database is closed.
+    pub(crate) directory: Directory,
+}
+
+/// A handle for the writer. Clones share it.
+#[derive(Clone)]
+pub(crate) struct SharedWriter(Arc<Mutex<Writer>>);
+
+impl SharedWriter {
+    pub(crate) fn new(writer: Writer) -> Self {
+        Self(Arc::new(Mutex::new(writer)))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Writer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Writer {
+    /// Applies all writes or none, whatever the free space.
+    pub(crate) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
+        self.reader.queue().check()?;
+        self.apply(writes, persist)?;
+        self.unsynced = persist == Persist::Later;
+        match persist {
+            Persist::Now => self.write_mark(),
+            Persist::Later => Ok(()),
+        }
+    }
+
+    /// Makes every earlier commit durable.
+    pub(crate) fn flush(&mut self) -> Result<(), Halt> {
+        self.reader.queue().check()?;
+        if self.unsynced {
+            self.reader.adapter.sync()?;
+            self.unsynced = false;
+            self.write_mark()?;
+        }
+        self.mark.sync().map_err(|error| {
+            self.reader
+                .queue()
+                .fail("sync of the commit marker", &error)
+        })
+    }
+
+    /// Refuses writes that the disk has no room for.
+    pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), Halt> {
+        self.reader.queue().check()?;
+        let puts = writes.iter().filter_map(|write| match write {
+            Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
+            Write::Put { .. } | Write::Delete { .. } => None,
+        });
+        let mut puts = puts.peekable();
+        let reserve = self.options.disk_reserve_bytes;
+        if reserve == 0 || puts.peek().is_none() {
+            return Ok(());
+        }
+        let left = fs4::available_space(self.directory.path()).map_err(|error| {
+            Halt::Error(CommitError::Failed(format!(
+                "cannot determine free disk space: {error}"
+            )))
+        })?;
+        let size_of = |table: Table, key: &Bytes| {
+            let value = self.reader.adapter.view().get(&engine_key(table, key));
+            Some(value.ok()??.len())
+        };
+        // Bytes move between a record's head and its pieces, so only their sum counts.
+        let replaces = || {
+            let mut added = 0;
+            let mut freed = 0;
+            for (table, key, value) in puts {
+                freed += size_of(table, key)? + GROWTH_BYTES_MAX;
+                added += value.len();
+            }
+            for write in writes.iter().filter(|write| write.table() == Table::Pieces) {
+                freed += size_of(Table::Pieces, write.key()).unwrap_or(0);
+                added += write.bytes() - write.key().len();
+            }
+            Some(added <= freed)
+        };
+        let may_grow = left / AMPLE_RESERVES >= reserve
+            || left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_room());
+        if may_grow || (left >= reserve / 2 && replaces() == Some(true)) {
+            Ok(())
+        } else {
+            Err(Halt::Error(CommitError::Full))
+        }
+    }
+
+    /// Loads the `Meta` table, except quarantined records, into memory.
+    pub(crate) fn load_meta(&mut self) -> Result<(), Unreadable> {
+        let mut meta = BTreeMap::new();
+        for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
+            let mut bounds = Bounds {
+                start: Bytes::from_static(start),
+                end: Bytes::from_static(end),
+                ..Bounds::everything()
+            };
+            loop {
+                let page = self.reader.scan(Table::Meta, &bounds)?;
+                let next = page.items.last().map(|(key, _)| [key, &[0][..]].concat());
+                meta.extend(page.items);
+                match next {
+                    Some(next) if page.more => bounds.start = next.into(),
+                    Some(_) | None => break,
+                }
+            }
+        }
+        self.meta = Some(meta);
+        self.publish_gaps();
+        Ok(())
+    }
+
+    fn apply(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
+        let sequence = self.sequence + 1;
+        let number = sequence.to_le_bytes();
+        let mut changes = Vec::with_capacity(writes.len() + 1);
+        changes.extend(writes.iter().rev().map(|write| match write {
+            Write::Put { table, key, value } => (engine_key(*table, key), Some(&value[..])),
+            Write::Delete { table, key } => (engine_key(*table, key), None),
+        }));
+        // Sorted writes are faster to insert. The sort is stable, so the last write of each key remains.
+        changes.sort_by(|(a, _), (b, _)| a.cmp(b));
+        changes.dedup_by(|(a, _), (b, _)| a == b);
+        changes.push((SEQUENCE_KEY.to_vec(), Some(&number)));
+        self.reader.buckets().begin_commit(writes);
+        self.reader
+            .adapter
+            .write(&Batch { sequence, changes }, persist)?;
+        self.sequence = sequence;
+        self.update_meta_copy(writes);
+        Ok(())
+    }
+
+    /// Applies a commit to the copy of the `Meta` table, and counts its bytes.
+    fn update_meta_copy(&mut self, writes: &[Write]) {
+        let mut has_gap = false;
+        for write in writes.iter().filter(|write| write.table() != Table::Trees) {
+            self.written_bytes += write.bytes() as u64;
+            if write.table() == Table::Meta
+                && !write.key().starts_with(QUARANTINE_PREFIX)
+                && let Some(meta) = &mut self.meta
+            {
+                has_gap |= Gap::parse(write.key()).is_some();
+                match write {
+                    Write::Put { key, value, .. } => {
+                        meta.insert(key.clone(), Bytes::copy_from_slice(value))
+                    }
+                    Write::Delete { key, .. } => meta.remove(key),
+                };
+            }
+        }
+        if has_gap {
+            self.publish_gaps();
+        }
+    }
+
+    fn publish_gaps(&self) {
+        let keys = self.meta.iter().flat_map(BTreeMap::keys);
+        let gaps = keys.filter_map(|key| Gap::parse(key)).collect();
+        *self
+            .reader
+            .gaps
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = gaps;
+    }
+
+    fn write_mark(&mut self) -> Result<(), Halt> {
+        // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
+        assert!(!self.unsynced, "the mark names only a durable commit");
+        self.mark
+            .write(self.sequence)
+            .map_err(|error| self.reader.queue().fail("mark", &error))
+    }
+}

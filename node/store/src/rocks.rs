@@ -1,0 +1,307 @@
+//! The adapter for RocksDB: the engine of large nodes. The database stays open for the life of the store.
+//!
+//! - **Lost commits.** Recovery stops at the first bad record of the WAL, and the mark reveals the loss. A
+//!   truncated MANIFEST can instead lose commits in the middle, so every batch also adds to a counter.
+//! - **Corruption.** RocksDB cannot drop a corrupt block without uncovering older values, and stops all writes
+//!   once a compaction meets one. So the store fails, and the next start sets its files aside (`fault`).
+//! - **A full disk.** RocksDB refuses writes after `ENOSPC`, and resumes by itself when there is room.
+//! - **Space.** RocksDB compacts runs of deleted keys by itself; `space` covers scattered deletes.
+
+mod fault;
+mod settings;
+mod space;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    iter, mem,
+    ops::Range,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
+
+use self::{fault::Fault, space::Garbage};
+use crate::{
+    directory::{Directory, OpenError},
+    disk::{
+        adapter::{
+            Adapter, Batch, Entries, Halt, NotStarted, ReadError, Started, View, read_number,
+        },
+        layout::SEQUENCE_KEY,
+        maintenance::MaintenanceQueue,
+        statistics::{Stalls, Statistics},
+        writer::SharedWriter,
+    },
+    engine::{CommitError, Persist},
+    options::{DiskOptions, MIB},
+};
+
+/// Each batch adds to this key with a merge operand. The sum equals the last commit number unless a batch is
+/// missing.
+const COUNTER_KEY: [u8; 2] = [0, 0];
+/// How often the writer checks whether a write stop has ended.
+const STOP_POLL: Duration = Duration::from_millis(2);
+/// How long the disk must fail a read before the store fails.
+const BAD_SECTOR_WAIT: Duration = Duration::from_secs(20);
+
+/// An open RocksDB database.
+struct Rocks {
+    db: DB,
+    /// The value of [`COUNTER_KEY`].
+    counted: AtomicU64,
+    garbage: Mutex<Garbage>,
+    /// The data directory.
+    dir: PathBuf,
+    options: DiskOptions,
+    queue: MaintenanceQueue,
+    stalls: Stalls,
+}
+
+/// Opens or creates the engine of a data directory.
+pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Started, NotStarted> {
+    let path = directory.engine();
+    let io = |error: std::io::Error| NotStarted::Error(OpenError::io(&path, &error));
+    let not_started = |error: ReadError| match error {
+        ReadError::Corrupt(reason) => NotStarted::corrupt(&reason, false),
+        ReadError::Io(reason) => NotStarted::Error(OpenError::io(&path, &reason)),
+    };
+    if let Some(reason) = fault::confirm_report(directory).map_err(io)? {
+        return Err(NotStarted::corrupt(&reason, true));
+    }
+    // Without this file, RocksDB would create a new database and delete the old SSTables.
+    if path.try_exists().map_err(io)? && !path.join("CURRENT").try_exists().map_err(io)? {
+        return Err(NotStarted::corrupt("its CURRENT file is missing", false));
+    }
+    let db = settings::derive(options).and_then(|settings| DB::open(&settings, &path));
+    let db = db.map_err(|error| not_started(error.into()))?;
+    let sequence = read_number(&&db, &SEQUENCE_KEY).map_err(not_started)?;
+    let counted = read_number(&&db, &COUNTER_KEY).map_err(not_started)?;
+    let rocks = Rocks {
+        db,
+        counted: counted.into(),
+        garbage: Mutex::default(),
+        dir: directory.path().to_owned(),
+        options,
+        queue: MaintenanceQueue::default(),
+        stalls: Stalls::default(),
+    };
+    Ok(Started {
+        adapter: Arc::new(rocks),
+        sequence,
+        hole: (counted != sequence)
+            .then(|| format!("the engine holds {counted} of its {sequence} commits")),
+        trimmed: None,
+    })
+}
+
+impl Rocks {
+    /// Writes the batch that `build` returns, and waits if flushes or compactions are behind.
+    fn submit(&self, build: impl Fn() -> WriteBatch, persist: Persist) -> Result<(), Halt> {
+        let mut options = WriteOptions::new();
+        options.set_sync(persist == Persist::Now);
+        options.set_no_slowdown(true);
+        match self.db.write_opt(build(), &options) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {}
+            outcome => return outcome.map_err(|error| self.halt("commit", error.as_ref())),
+        }
+        self.stalls.during(|| {
+            let errors = self.number("background-errors");
+            // Wait here, because RocksDB would wait for ever if its compactions lack disk space.
+            while self.number("is-write-stopped") > 0 {
+                self.check_background()?;
+                if self.number("background-errors") > errors {
+                    return Err(Halt::Error(CommitError::Full));
+                }
+                thread::sleep(STOP_POLL);
+            }
+            options.set_no_slowdown(false);
+            let outcome = self.db.write_opt(build(), &options);
+            outcome.map_err(|error| self.halt("commit", error.as_ref()))
+        })
+    }
+
+    /// Fails if an error in the background has stopped writes. Only a write reveals that error.
+    fn check_background(&self) -> Result<(), Halt> {
+        self.queue.check()?;
+        if self.number("background-errors") == 0 {
+            return Ok(());
+        }
+        let mut options = WriteOptions::new();
+        options.disable_wal(true);
+        options.set_no_slowdown(true);
+        match self.db.write_opt(WriteBatch::new(), &options) {
+            Err(error) if error.kind() != ErrorKind::Incomplete => {
+                Err(self.halt("a compaction or a flush", error.as_ref()))
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Fails the store for good, unless the disk is merely full.
+    fn halt(&self, what: &str, error: &str) -> Halt {
+        match Fault::of(error) {
+            Fault::NoSpace => Halt::Error(CommitError::Full),
+            Fault::Other => self.queue.fail(what, &error),
+            Fault::Corrupt | Fault::BadSector => {
+                fault::report(&self.dir, error);
+                let next = "At its next start, the node sets a corrupt store aside and rebuilds it from the \
+                            other replicas";
+                self.queue.fail(what, &format!("{error}. {next}"))
+            }
+        }
+    }
+
+    /// Returns a numeric property of the database.
+    fn number(&self, name: &str) -> u64 {
+        let value = self.db.property_int_value(&format!("rocksdb.{name}"));
+        value.ok().flatten().unwrap_or(0)
+    }
+
+    /// Returns the number of SSTables and their bytes, rounded to MiB, for each level.
+    fn levels(&self) -> Vec<(usize, u64)> {
+        let table = self.db.property_value("rocksdb.levelstats").ok().flatten();
+        let level = |row: &str| {
+            let mut cells = row.split_whitespace().skip(1);
+            Some((
+                cells.next()?.parse().ok()?,
+                cells.next()?.parse::<u64>().ok()? * MIB,
+            ))
+        };
+        table
+            .unwrap_or_default()
+            .lines()
+            .filter_map(level)
+            .collect()
+    }
+
+    fn garbage(&self) -> MutexGuard<'_, Garbage> {
+        self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Adapter for Rocks {
+    fn view(&self) -> Box<dyn View + '_> {
+        Box::new(&self.db)
+    }
+
+    fn report_failed_read(&self, _: &[u8], error: &ReadError, retried: Duration) {
+        let error = error.to_string();
+        let fault = Fault::of(&error);
+        if fault == Fault::Corrupt || (fault == Fault::BadSector && retried >= BAD_SECTOR_WAIT) {
+            self.halt("a read", &error);
+        }
+    }
+
+    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
+        // The step is one, except in the commit that records a loss.
+        let step = batch
+            .sequence
+            .wrapping_sub(self.counted.load(Ordering::Relaxed));
+        let sizes = batch
+            .changes
+            .iter()
+            .map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + 16);
+        let bytes = sizes.sum();
+        let build = || {
+            let mut native = WriteBatch::with_capacity_bytes(bytes);
+            for (key, value) in &batch.changes {
+                match value {
+                    Some(value) => native.put(key, value),
+                    None => native.delete(key),
+                }
+            }
+            native.merge(COUNTER_KEY, step.to_le_bytes());
+            native
+        };
+        let freed = self.garbage().sample(&self.db, batch);
+        self.submit(build, persist)?;
+        self.counted.store(batch.sequence, Ordering::Relaxed);
+        self.garbage().add(freed, bytes);
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), Halt> {
+        // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
+        self.submit(WriteBatch::new, Persist::Now)
+    }
+
+    fn compaction_room(&self) -> u64 {
+        // Deletes free nothing until they leave level 0, which is merged with the whole base level.
+        let base = self.number("base-level");
+        let merged = (0..)
+            .zip(self.levels())
+            .take_while(|(level, _)| *level <= base);
+        merged.map(|(_, (_, bytes))| bytes).sum()
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.number("live-sst-files-size") + self.number("cur-size-all-mem-tables")
+    }
+
+    fn statistics(&self) -> Statistics {
+        Statistics {
+            tables_by_level: self
+                .levels()
+                .into_iter()
+                .map(|(tables, _)| tables)
+                .collect(),
+            pending_compaction_bytes: self.number("estimate-pending-compaction-bytes"),
+            // The memtables are charged to the cache.
+            memory_bytes: self.number("block-cache-usage"),
+            ..self.stalls.statistics()
+        }
+    }
+
+    fn queue(&self) -> &MaintenanceQueue {
+        &self.queue
+    }
+
+    fn maintain(&self, _: &SharedWriter) {
+        space::run(self);
+    }
+
+    fn close(&self) {
+        self.db.cancel_all_background_work(true);
+    }
+}
+
+impl View for &DB {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.get_pinned(key)?.as_deref().map(Bytes::copy_from_slice))
+    }
+
+    fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_> {
+        if range.is_empty() {
+            return Box::new(iter::empty());
+        }
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(range);
+        let mut cursor = self.raw_iterator_opt(options);
+        let mut is_first = true;
+        Box::new(iter::from_fn(move || {
+            match (mem::take(&mut is_first), reverse) {
+                (true, false) => cursor.seek_to_first(),
+                (true, true) => cursor.seek_to_last(),
+                (false, false) => cursor.next(),
+                (false, true) => cursor.prev(),
+            }
+            // An error looks like the end of the range, except for the status.
+            if let Err(error) = cursor.status() {
+                return Some(Err(error.into()));
+            }
+            let (key, value) = cursor.item()?;
+            Some(Ok((
+                Bytes::copy_from_slice(key),
+                Bytes::copy_from_slice(value),
+            )))
+        }))
+    }
+}

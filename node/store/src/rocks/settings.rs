@@ -1,0 +1,110 @@
+//! Derives all of RocksDB's options from the settings that the engines share.
+//!
+//! Compaction is leveled, in one column family, so the WAL is never larger than the memtables. Values are not
+//! kept in blob files: those compress each value alone, turn scans into random reads, and are reclaimed by age
+//! instead of by key range.
+
+use std::{num::NonZero, thread};
+
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, InfoLogger,
+    LogLevel, LruCacheOptions, Options, WriteBufferManager,
+};
+
+use crate::options::{DiskOptions, MIB};
+
+/// Larger blocks compress better and have a smaller index, but each read decompresses a whole block.
+const BLOCK_BYTES: u64 = 16 << 10;
+/// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
+const MARKERS_MAX: usize = 8_192;
+
+pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
+    // These options have no setter. Preallocated files would use up the disk reserve. With a verified chain of
+    // WALs, a power cut leaves a prefix of the commits.
+    let mut options = Options::default().get_options_from_string(format!(
+        "merge_operator=UInt64AddOperator;allow_fallocate=false;track_and_verify_wals=true;\
+         memtable_op_scan_flush_trigger={MARKERS_MAX};delayed_write_rate={}",
+        128 * MIB
+    ))?;
+    options.create_if_missing(true);
+    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    options.set_max_open_files(i32::try_from(store.open_files_max).unwrap_or(i32::MAX));
+    // The limit is rounded up for each shard.
+    options.set_table_cache_num_shard_bits(2);
+    // A start reads the MANIFEST and the WAL, but not every SSTable.
+    options.set_max_manifest_file_size(size(16 * MIB));
+    options.set_skip_stats_update_on_db_open(true);
+    // A scan must not be the one to delete obsolete files.
+    options.set_avoid_unnecessary_blocking_io(true);
+    options.set_stats_dump_period_sec(0);
+    // RocksDB's own log file would fail on a full disk.
+    options.set_info_logger(InfoLogger::new_callback_logger(
+        LogLevel::Error,
+        |level, text| {
+            if matches!(level, LogLevel::Error | LogLevel::Fatal) {
+                tracing::warn!(error = text.trim_end(), "RocksDB reports an error");
+            }
+        },
+    ));
+    limit_memory(&mut options, store);
+    shape_levels(&mut options, store);
+    Ok(options)
+}
+
+/// Charges blocks, indexes, filters and three memtables to one cache. The budget of the fourth memtable is left
+/// for open files and the buffers of compactions.
+fn limit_memory(options: &mut Options, store: DiskOptions) {
+    let memtables = 3 * store.memtable_bytes_max.max(MIB);
+    let mut cache = LruCacheOptions::default();
+    cache.set_capacity(size(store.cache_bytes + memtables));
+    // Few shards, so that each has room for the largest values.
+    cache.set_num_shard_bits(3);
+    let cache = Cache::new_lru_cache_opts(&cache);
+    let manager = WriteBufferManager::new_write_buffer_manager_with_cache(
+        size(memtables),
+        false,
+        cache.clone(),
+    );
+    options.set_write_buffer_manager(&manager);
+    // The disk reserve is a multiple of the table size, and must have room for flushes.
+    options.set_write_buffer_size(size(store.memtable_bytes_max.min(2 * store.table_bytes)));
+    options.set_max_write_buffer_number(3);
+    // Every write of a new key begins with a read that misses.
+    options.set_memtable_prefix_bloom_ratio(0.02);
+    options.set_memtable_whole_key_filtering(true);
+
+    let mut tables = BlockBasedOptions::default();
+    tables.set_block_cache(&cache);
+    tables.set_block_size(size(BLOCK_BYTES.min(store.table_bytes / 4)));
+    // Fixed, so that a newer RocksDB does not prevent the rollback of a release.
+    tables.set_format_version(6);
+    tables.set_bloom_filter(10.0, false);
+    tables.set_cache_index_and_filter_blocks(true);
+    tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    tables.set_partition_filters(true);
+    options.set_block_based_table_factory(&tables);
+}
+
+fn shape_levels(options: &mut Options, store: DiskOptions) {
+    options.set_target_file_size_base(store.table_bytes);
+    // Level 0 and the base level have about the same size, so merging them writes each byte twice.
+    options.set_level_zero_file_num_compaction_trigger(8);
+    options.set_max_bytes_for_level_base(16 * store.table_bytes);
+    options.set_level_zero_slowdown_writes_trigger(24);
+    options.set_level_zero_stop_writes_trigger(40);
+    options.set_max_compaction_bytes(16 * store.table_bytes);
+    options.add_compact_on_deletion_collector_factory(2 * MARKERS_MAX, MARKERS_MAX, 0.0);
+    // The last level has nine tenths of the data; the others are rewritten too often for zstd.
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_bottommost_compression_type(DBCompressionType::Zstd);
+    let zstd_level = 1;
+    options.set_bottommost_compression_options(-14, zstd_level, 0, 0, true);
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    options.set_max_background_jobs(i32::try_from(cores).unwrap_or(i32::MAX).clamp(3, 8));
+    // A burst of dirty pages would delay the syncs of the WAL.
+    options.set_bytes_per_sync(MIB);
+}
+
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,1 @@
+//! Tests of RocksDB with real files.
