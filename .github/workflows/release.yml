@@ -20,7 +20,7 @@ jobs:
           rustup toolchain install 1.95 --profile minimal
           rustup default 1.95
           sudo apt-get update
-          sudo apt-get install -y buildah python3-venv
+          sudo apt-get install -y buildah libclang-dev python3-venv
           cargo install --locked cargo-deb cargo-sbom
       - name: Check that the tag names the version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid -p quorate-node | sed 's/.*[#@]//')"
