@@ -1,10 +1,11 @@
-//! The adapter for RocksDB: the engine of large nodes. The database stays open for the life of the store.
+//! The adapter for RocksDB: the engine of large nodes.
 //!
 //! - **Lost commits.** Recovery stops at the first bad record of the WAL, and the mark reveals the loss. A
 //!   truncated MANIFEST can instead lose commits in the middle, so every batch also adds to a counter.
 //! - **Corruption.** RocksDB cannot drop a corrupt block without uncovering older values, and stops all writes
 //!   once a compaction meets one. So the store fails, and the next start sets its files aside (`fault`).
-//! - **A full disk.** RocksDB refuses writes after `ENOSPC`, and resumes by itself when there is room.
+//! - **A full disk.** RocksDB refuses writes after `ENOSPC`, and resumes by itself when there is room. It does not
+//!   if it was just starting a new WAL, and only then is the database reopened.
 //! - **Space.** RocksDB compacts runs of deleted keys by itself; `space` covers scattered deletes.
 
 mod fault;
@@ -16,9 +17,9 @@ mod tests;
 use std::{
     iter, mem,
     ops::Range,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
     },
     thread,
@@ -54,7 +55,8 @@ const BAD_SECTOR_WAIT: Duration = Duration::from_secs(20);
 
 /// An open RocksDB database.
 struct Rocks {
-    db: DB,
+    /// `None` while the database is being reopened after a full disk.
+    db: RwLock<Option<Arc<DB>>>,
     /// The value of [`COUNTER_KEY`].
     counted: AtomicU64,
     garbage: Mutex<Garbage>,
@@ -64,6 +66,9 @@ struct Rocks {
     queue: MaintenanceQueue,
     stalls: Stalls,
 }
+
+/// One read in progress.
+struct Read(Option<Arc<DB>>);
 
 /// Opens or creates the engine of a data directory.
 pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Started, NotStarted> {
@@ -80,12 +85,9 @@ pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Starte
     if path.try_exists().map_err(io)? && !path.join("CURRENT").try_exists().map_err(io)? {
         return Err(NotStarted::corrupt("its CURRENT file is missing", false));
     }
-    let db = settings::derive(options).and_then(|settings| DB::open(&settings, &path));
-    let db = db.map_err(|error| not_started(error.into()))?;
-    let sequence = read_number(&&db, &SEQUENCE_KEY).map_err(not_started)?;
-    let counted = read_number(&&db, &COUNTER_KEY).map_err(not_started)?;
+    let (read, [sequence, counted]) = open_database(&path, options).map_err(not_started)?;
     let rocks = Rocks {
-        db,
+        db: RwLock::new(read.0),
         counted: counted.into(),
         garbage: Mutex::default(),
         dir: directory.path().to_owned(),
@@ -102,13 +104,55 @@ pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Starte
     })
 }
 
+/// Returns the database, with the values of [`SEQUENCE_KEY`] and [`COUNTER_KEY`].
+fn open_database(path: &Path, options: DiskOptions) -> Result<(Read, [u64; 2]), ReadError> {
+    let read = Read(Some(Arc::new(DB::open(&settings::derive(options)?, path)?)));
+    let numbers = [
+        read_number(&read, &SEQUENCE_KEY)?,
+        read_number(&read, &COUNTER_KEY)?,
+    ];
+    Ok((read, numbers))
+}
+
 impl Rocks {
+    fn db(&self) -> Result<Arc<DB>, Halt> {
+        let db = self.db.read().unwrap_or_else(PoisonError::into_inner);
+        db.clone().ok_or(Halt::Error(CommitError::Full))
+    }
+
+    /// Clears an `ENOSPC` from which RocksDB has not recovered. Reads wait meanwhile. If the disk is full
+    /// again, the database stays closed until the next call.
+    fn reopen(&self, writer: &SharedWriter) {
+        let writer = writer.lock();
+        if self.queue.state().stop {
+            return;
+        }
+        let slot = || self.db.write().unwrap_or_else(PoisonError::into_inner);
+        let mut old = slot().take();
+        while let Some(Err(in_use)) = old.map(Arc::try_unwrap) {
+            old = Some(in_use);
+            thread::sleep(STOP_POLL);
+        }
+        match open_database(&writer.directory.engine(), self.options) {
+            Ok((read, numbers)) if numbers == [writer.sequence; 2] => {
+                *slot() = read.0;
+                tracing::info!("reopened the store, because the disk has room again");
+            }
+            // The next start reports the loss.
+            Ok(_) => drop(
+                self.queue
+                    .fail("reopening", &"the WAL does not end at the last commit"),
+            ),
+            Err(error) => drop(self.halt("reopening", &error.to_string())),
+        }
+    }
+
     /// Writes the batch that `build` returns, and waits if flushes or compactions are behind.
     fn submit(&self, build: impl Fn() -> WriteBatch, persist: Persist) -> Result<(), Halt> {
         let mut options = WriteOptions::new();
         options.set_sync(persist == Persist::Now);
         options.set_no_slowdown(true);
-        match self.db.write_opt(build(), &options) {
+        match self.db()?.write_opt(build(), &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => {}
             outcome => return outcome.map_err(|error| self.halt("commit", error.as_ref())),
         }
@@ -123,7 +167,7 @@ impl Rocks {
                 thread::sleep(STOP_POLL);
             }
             options.set_no_slowdown(false);
-            let outcome = self.db.write_opt(build(), &options);
+            let outcome = self.db()?.write_opt(build(), &options);
             outcome.map_err(|error| self.halt("commit", error.as_ref()))
         })
     }
@@ -131,13 +175,10 @@ impl Rocks {
     /// Fails if an error in the background has stopped writes. Only a write reveals that error.
     fn check_background(&self) -> Result<(), Halt> {
         self.queue.check()?;
-        if self.number("background-errors") == 0 {
-            return Ok(());
-        }
         let mut options = WriteOptions::new();
         options.disable_wal(true);
         options.set_no_slowdown(true);
-        match self.db.write_opt(WriteBatch::new(), &options) {
+        match self.db()?.write_opt(WriteBatch::new(), &options) {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
                 Err(self.halt("a compaction or a flush", error.as_ref()))
             }
@@ -159,15 +200,22 @@ impl Rocks {
         }
     }
 
-    /// Returns a numeric property of the database.
+    fn property(&self, name: &str) -> Option<String> {
+        self.db()
+            .ok()?
+            .property_value(&format!("rocksdb.{name}"))
+            .ok()?
+    }
+
     fn number(&self, name: &str) -> u64 {
-        let value = self.db.property_int_value(&format!("rocksdb.{name}"));
-        value.ok().flatten().unwrap_or(0)
+        self.property(name)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
     }
 
     /// Returns the number of SSTables and their bytes, rounded to MiB, for each level.
     fn levels(&self) -> Vec<(usize, u64)> {
-        let table = self.db.property_value("rocksdb.levelstats").ok().flatten();
+        let table = self.property("levelstats");
         let level = |row: &str| {
             let mut cells = row.split_whitespace().skip(1);
             Some((
@@ -189,7 +237,7 @@ impl Rocks {
 
 impl Adapter for Rocks {
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(&self.db)
+        Box::new(Read(self.db().ok()))
     }
 
     fn report_failed_read(&self, _: &[u8], error: &ReadError, retried: Duration) {
@@ -221,7 +269,7 @@ impl Adapter for Rocks {
             native.merge(COUNTER_KEY, step.to_le_bytes());
             native
         };
-        let freed = self.garbage().sample(&self.db, batch);
+        let freed = self.garbage().sample(&*self.db()?, batch);
         self.submit(build, persist)?;
         self.counted.store(batch.sequence, Ordering::Relaxed);
         self.garbage().add(freed, bytes);
@@ -264,18 +312,31 @@ impl Adapter for Rocks {
         &self.queue
     }
 
-    fn maintain(&self, _: &SharedWriter) {
-        space::run(self);
+    fn maintain(&self, writer: &SharedWriter) {
+        space::run(self, writer);
     }
 
     fn close(&self) {
-        self.db.cancel_all_background_work(true);
+        if let Ok(db) = self.db() {
+            db.cancel_all_background_work(true);
+        }
     }
 }
 
-impl View for &DB {
+impl Read {
+    fn db(&self) -> Result<&DB, ReadError> {
+        let closed = || ReadError::Io("the store is reopening after a full disk".to_owned());
+        self.0.as_deref().ok_or_else(closed)
+    }
+}
+
+impl View for Read {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        Ok(self.get_pinned(key)?.as_deref().map(Bytes::copy_from_slice))
+        Ok(self
+            .db()?
+            .get_pinned(key)?
+            .as_deref()
+            .map(Bytes::copy_from_slice))
     }
 
     fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_> {
@@ -284,7 +345,10 @@ impl View for &DB {
         }
         let mut options = ReadOptions::default();
         options.set_iterate_range(range);
-        let mut cursor = self.raw_iterator_opt(options);
+        let mut cursor = match self.db() {
+            Ok(db) => db.raw_iterator_opt(options),
+            Err(error) => return Box::new(iter::once(Err(error))),
+        };
         let mut is_first = true;
         Box::new(iter::from_fn(move || {
             match (mem::take(&mut is_first), reverse) {

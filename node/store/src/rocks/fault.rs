@@ -39,8 +39,8 @@ impl Fault {
                 Self::Other
             };
         }
-        // After a failed sync of the WAL, the batch may be on disk.
-        let is_wal_sync = has("sync: ") && has(".log: ");
+        // After a failed sync of the WAL or its directory, the batch may be on disk.
+        let is_wal_sync = has("sync: ") && !has(".sst: ") && !has("/MANIFEST-");
         if has("No space left on device") && !is_wal_sync {
             Self::NoSpace
         } else if has("No such file or directory") {
@@ -106,4 +106,49 @@ pub(super) fn confirm_report(directory: &Directory) -> io::Result<Option<String>
         fs::remove_file(path)?;
     }
     Ok(holds.then_some(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_certain_corruption_costs_the_store_and_only_an_unwritten_batch_is_refused() {
+        for (fault, message) in [
+            (
+                Fault::Corrupt,
+                "Corruption: block checksum mismatch in /d/000009.sst",
+            ),
+            (
+                Fault::Other,
+                "Corruption: IO error: /d/000009.sst: Too many open files",
+            ),
+            (
+                Fault::Other,
+                "Not implemented: Unsupported compression method",
+            ),
+            (
+                Fault::BadSector,
+                "IO error: While pread: /d/000009.sst: I/O error",
+            ),
+            (
+                Fault::Other,
+                "IO error: While fdatasync: /d/000008.log: I/O error",
+            ),
+            (
+                Fault::Other,
+                "IO error: No space left on device: While fdatasync: /d/000008.log: ",
+            ),
+            (
+                Fault::Other,
+                "IO error: No space left on device: While fsync: a directory: ",
+            ),
+            (
+                Fault::NoSpace,
+                "IO error: No space left on device: While fdatasync: /d/000009.sst: ",
+            ),
+        ] {
+            assert_eq!(Fault::of(message), fault, "{message}");
+        }
+    }
 }

@@ -66,8 +66,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
         cache.clone(),
     );
     options.set_write_buffer_manager(&manager);
-    // The disk reserve is a multiple of the table size, and must have room for flushes.
-    options.set_write_buffer_size(size(store.memtable_bytes_max.min(2 * store.table_bytes)));
+    options.set_write_buffer_size(size(memtable_bytes(store)));
     options.set_max_write_buffer_number(3);
     // Every write of a new key begins with a read that misses.
     options.set_memtable_prefix_bloom_ratio(0.02);
@@ -83,6 +82,11 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_partition_filters(true);
     options.set_block_based_table_factory(&tables);
+}
+
+/// The disk reserve is a multiple of the table size, and must have room for flushes.
+pub(super) fn memtable_bytes(store: DiskOptions) -> u64 {
+    store.memtable_bytes_max.min(2 * store.table_bytes)
 }
 
 fn shape_levels(options: &mut Options, store: DiskOptions) {

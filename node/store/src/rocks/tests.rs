@@ -1,1 +1,535 @@
-//! Tests of RocksDB with real files.
+//! Tests of RocksDB with real files: corruption, reclaiming space, stalls and limits.
+//!
+//! After corruption, every acknowledged value must be read back unchanged, or be unreadable, or the store must
+//! report a loss. Closing the store does not flush its memtable, so the files are as after `kill -9`.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "tests that corrupt real files, and wait for threads"
+)]
+
+use std::{any::Any, fs, path::Path, time::Instant};
+
+use quorate_core::{
+    model::key::successor,
+    storage::{BucketId, DATA_LOSS_KEY, RecordKey, Table, Write},
+};
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+use tempfile::TempDir;
+
+use super::*;
+use crate::{Bounds, DiskEngine, Engine as _, EngineKind, Opened};
+
+/// The keys of a [`populated`] store.
+const KEYS: u64 = 200;
+
+fn options() -> DiskOptions {
+    DiskOptions {
+        engine: Some(EngineKind::RocksDb),
+        disk_reserve_bytes: 0,
+        disk_low_bytes: 0,
+        ..DiskOptions::default()
+    }
+}
+
+fn start(dir: &TempDir) -> (DiskEngine, Opened) {
+    DiskEngine::open(dir.path(), options()).unwrap()
+}
+
+fn fresh(options: DiskOptions) -> (TempDir, DiskEngine) {
+    let dir = TempDir::new().unwrap();
+    let (engine, opened) = DiskEngine::open(dir.path(), options).unwrap();
+    assert_eq!(opened, Opened::default());
+    (dir, engine)
+}
+
+fn adapter(engine: &DiskEngine) -> Arc<Rocks> {
+    let adapter: Arc<dyn Any + Send + Sync> = engine.reader.adapter.clone();
+    adapter.downcast().unwrap()
+}
+
+/// Each bucket has 10,000 numbers.
+fn key(number: u64) -> Bytes {
+    RecordKey::new(number, BucketId(number / 10_000), "key".into()).store_key()
+}
+
+/// Returns 1,000 bytes that do not compress.
+fn value(number: u64) -> Bytes {
+    let mut bytes = vec![0; 1_000];
+    Pcg64Mcg::new(u128::from(number << 8)).fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+/// Commits one batch. A value of `None` deletes the key.
+fn set(
+    engine: &mut DiskEngine,
+    numbers: impl Iterator<Item = u64>,
+    value: impl Fn(u64) -> Option<Bytes>,
+) {
+    let table = Table::Objects;
+    let write = |number| {
+        let key = key(number);
+        match value(number) {
+            Some(value) => Write::Put { table, key, value },
+            None => Write::Delete { table, key },
+        }
+    };
+    engine
+        .commit(&numbers.map(write).collect::<Vec<_>>(), Persist::Now)
+        .unwrap();
+}
+
+fn put(engine: &mut DiskEngine, numbers: Range<u64>) {
+    set(engine, numbers, |number| Some(value(number)));
+}
+
+/// Returns a closed store with outdated values in one SSTable, and current ones in three others and the WAL.
+fn populated() -> TempDir {
+    let (dir, mut engine) = fresh(options());
+    set(&mut engine, 0..KEYS, |_| Some("outdated".into()));
+    for first in (0..KEYS).step_by(10) {
+        if first == 150 {
+            // The first WAL after a start does not name its predecessor.
+            drop(engine);
+            engine = start(&dir).0;
+        } else if first % 50 == 0 {
+            adapter(&engine).db().unwrap().flush().unwrap();
+        }
+        put(&mut engine, first..first + 10);
+    }
+    dir
+}
+
+fn copy(dir: &TempDir) -> TempDir {
+    let copy = TempDir::new().unwrap();
+    fs::create_dir(copy.path().join("engine")).unwrap();
+    for file in files(dir, "")
+        .into_iter()
+        .chain(["FORMAT", "mark"].map(|name| dir.path().join(name)))
+    {
+        fs::copy(
+            &file,
+            copy.path().join(file.strip_prefix(dir.path()).unwrap()),
+        )
+        .unwrap();
+    }
+    copy
+}
+
+/// Returns the engine's files whose names contain `part`, oldest first.
+fn files(dir: &TempDir, part: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(dir.path().join("engine"))
+        .unwrap()
+        .map(Result::unwrap);
+    let named = all.filter(|file| file.file_name().to_string_lossy().contains(part));
+    let mut files: Vec<_> = named.map(|file| file.path()).collect();
+    files.sort();
+    files
+}
+
+fn bytes_of(dir: &TempDir, part: &str) -> u64 {
+    files(dir, part)
+        .iter()
+        .filter_map(|file| Some(file.metadata().ok()?.len()))
+        .sum()
+}
+
+fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    change(&mut bytes);
+    fs::write(file, bytes).unwrap();
+}
+
+/// Inverts a byte of this value in the SSTable that has it.
+fn corrupt(dir: &TempDir, value: &[u8]) {
+    let find = |file: PathBuf| {
+        let at = fs::read(&file)
+            .unwrap()
+            .windows(32)
+            .position(|some| *some == value[100..132])?;
+        Some((file, at))
+    };
+    let (file, at) = files(dir, ".sst").into_iter().find_map(find).unwrap();
+    edit(&file, |bytes| bytes[at] ^= 0xff);
+}
+
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let limit = Instant::now() + Duration::from_mins(2);
+    while !is_so() {
+        assert!(Instant::now() < limit, "{what}: never");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn compact(engine: &DiskEngine) -> Option<String> {
+    engine.reader.compact(1);
+    until("the compaction ends", || {
+        engine.reader.compaction().fulfilled == 1
+    });
+    engine.reader.compaction().failure
+}
+
+/// Checks a [`populated`] store after corruption, and that it works again once the node has dealt with the loss.
+fn check(dir: &TempDir, what: &str) -> Opened {
+    let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(what);
+    let mut is_lost = opened.amnesia.is_some();
+    for number in 0..KEYS {
+        match engine.get(Table::Objects, &key(number)) {
+            Ok(Some(found)) if found == value(number) => {}
+            Ok(found) => assert!(
+                opened.amnesia.is_some() && found.is_none_or(|found| found == "outdated"),
+                "{what}: {number}"
+            ),
+            Err(_) => is_lost = true,
+        }
+    }
+    drop(engine);
+    let (mut engine, again) = start(dir);
+    assert_eq!(again.amnesia.is_some(), is_lost, "{what}");
+    let dealt_with = Write::Delete {
+        table: Table::Meta,
+        key: DATA_LOSS_KEY.into(),
+    };
+    engine.commit(&[dealt_with], Persist::Now).unwrap();
+    drop(engine);
+    assert_eq!(start(dir).1.amnesia, None, "{what}");
+    opened
+}
+
+fn assert_set_aside(dir: &TempDir) {
+    let (mut engine, opened) = start(dir);
+    assert!(opened.amnesia.is_some());
+    assert!(
+        Path::new(&opened.refused.unwrap().moved_to)
+            .join("CURRENT")
+            .exists()
+    );
+    assert_eq!(engine.get(Table::Objects, &key(0)), Ok(None));
+    put(&mut engine, 0..1);
+}
+
+#[test]
+fn no_corrupt_or_missing_file_loses_anything_silently() {
+    let original = populated();
+    assert_eq!(check(&copy(&original), "intact").amnesia, None);
+    let mut random = Pcg64Mcg::new(3);
+    for (nth, file) in files(&original, "").iter().enumerate() {
+        let length = file.metadata().unwrap().len();
+        for round in (0..7).filter(|_| length > 0) {
+            let dir = copy(&original);
+            let file = &files(&dir, "")[nth];
+            // Indexes, filters and footers are at the end.
+            let span = if round > 3 { length.min(1_500) } else { length };
+            let at = usize::try_from(length - 1 - random.next_u64() % span).unwrap();
+            match round {
+                0 => fs::remove_file(file).unwrap(),
+                1 | 4 => edit(file, |bytes| bytes[at] ^= 4),
+                2 | 5 => edit(file, |bytes| bytes.truncate(at)),
+                _ => edit(file, |bytes| {
+                    bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0)
+                }),
+            }
+            check(&dir, &format!("{}, round {round} at {at}", file.display()));
+        }
+    }
+}
+
+#[test]
+fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
+    let original = populated();
+    let mut holes = 0;
+    for cut in (1..bytes_of(&original, "MANIFEST")).step_by(40) {
+        let dir = copy(&original);
+        edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
+            bytes.truncate(usize::try_from(cut).unwrap())
+        });
+        let loss = check(&dir, &format!("cut at {cut}")).amnesia;
+        holes += usize::from(loss.is_some_and(|loss| loss.reason.contains("of its 21 commits")));
+    }
+    assert_ne!(holes, 0);
+}
+
+#[test]
+fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
+    for persist in [Persist::Now, Persist::Later] {
+        let dir = populated();
+        let (mut engine, _) = start(&dir);
+        let write = Write::Delete {
+            table: Table::Objects,
+            key: key(0),
+        };
+        engine.commit(&[write], persist).unwrap();
+        drop(engine);
+        edit(&files(&dir, ".log").pop().unwrap(), |bytes| {
+            bytes.truncate(bytes.len() - 1)
+        });
+        let opened = check(&dir, "a torn batch");
+        assert_eq!(
+            (opened.amnesia.is_some(), opened.refused),
+            (persist == Persist::Now, None)
+        );
+    }
+}
+
+#[test]
+fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
+    for is_power_cut in [false, true] {
+        let (dir, mut engine) = fresh(options());
+        let db = adapter(&engine).db().unwrap();
+        db.disable_file_deletions().unwrap();
+        let manifest = files(&dir, "MANIFEST").pop().unwrap();
+        let before_flushes = fs::read(&manifest).unwrap();
+        put(&mut engine, 0..KEYS);
+        let synced = usize::try_from(bytes_of(&dir, ".log")).unwrap();
+        for _ in 0..3 {
+            engine.commit(&[], Persist::Later).unwrap();
+            if !is_power_cut {
+                // Each WAL then ends with an empty batch.
+                engine.flush().unwrap();
+            }
+            db.flush().unwrap();
+        }
+        drop((db, engine));
+        fs::write(manifest, before_flushes).unwrap();
+        if is_power_cut {
+            edit(&files(&dir, ".log")[0], |bytes| bytes.truncate(synced));
+        }
+        let opened = check(&dir, "several WALs");
+        assert_eq!(
+            (opened.amnesia, opened.sequence),
+            (None, if is_power_cut { 1 } else { 4 })
+        );
+    }
+}
+
+#[test]
+fn a_flush_syncs_the_wal() {
+    let (_dir, mut engine) = fresh(options());
+    let rocks = adapter(&engine);
+    let has_syncs = |count: u32| {
+        let text = rocks
+            .db()
+            .unwrap()
+            .property_value("rocksdb.dbstats")
+            .unwrap()
+            .unwrap();
+        text.lines().any(|line| {
+            line.starts_with("Cumulative WAL") && line.contains(&format!(" {count} syncs"))
+        })
+    };
+    engine.commit(&[], Persist::Later).unwrap();
+    assert!(has_syncs(0));
+    engine.flush().unwrap();
+    assert!(has_syncs(1));
+    engine.commit(&[], Persist::Now).unwrap();
+    assert!(has_syncs(2));
+}
+
+#[test]
+fn a_scan_never_passes_a_corrupt_block() {
+    for (reverse, only) in [
+        (false, None),
+        (true, None),
+        (false, Some(BucketId(0))),
+        (true, Some(BucketId(0))),
+    ] {
+        let dir = populated();
+        corrupt(&dir, &value(75));
+        let (mut engine, _) = start(&dir);
+        let mut bounds = Bounds {
+            reverse,
+            only,
+            ..Bounds::everything()
+        };
+        let mut expected = crate::engine::in_order(0..KEYS, reverse);
+        while let Ok(page) = engine.scan(Table::Objects, &bounds) {
+            assert!(page.more && !page.items.is_empty());
+            for (item, number) in page.items.iter().zip(&mut expected) {
+                assert!(*item == (key(number), value(number)));
+                if reverse {
+                    bounds.end = key(number);
+                } else {
+                    bounds.start = successor(&key(number));
+                }
+            }
+        }
+        assert!(matches!(
+            engine.commit(&[], Persist::Now),
+            Err(CommitError::Failed(_))
+        ));
+        drop(engine);
+        assert_set_aside(&dir);
+    }
+}
+
+#[test]
+fn a_compaction_that_meets_a_corrupt_block_fails_even_an_idle_store() {
+    for is_requested in [false, true] {
+        let dir = populated();
+        corrupt(&dir, &value(75));
+        let (engine, _) = start(&dir);
+        if is_requested {
+            assert!(compact(&engine).unwrap().contains("Corruption"));
+        } else {
+            adapter(&engine)
+                .db()
+                .unwrap()
+                .set_options(&[("level0_file_num_compaction_trigger", "2")])
+                .unwrap();
+        }
+        until("the store fails", || engine.reader.failure().is_some());
+        drop(engine);
+        assert_set_aside(&dir);
+    }
+}
+
+#[test]
+fn corruption_of_the_nodes_own_state_does_not_prevent_the_start() {
+    let (dir, mut engine) = fresh(options());
+    put(&mut engine, 0..KEYS);
+    let state = Write::Put {
+        table: Table::Meta,
+        key: "state".into(),
+        value: value(KEYS),
+    };
+    engine.commit(&[state], Persist::Now).unwrap();
+    adapter(&engine).db().unwrap().flush().unwrap();
+    drop(engine);
+    corrupt(&dir, &value(KEYS));
+    assert_set_aside(&dir);
+}
+
+#[test]
+fn a_disk_that_reads_again_keeps_its_store() {
+    let dir = populated();
+    let (engine, _) = start(&dir);
+    let table = files(&dir, ".sst").remove(0);
+    let error = ReadError::Io(format!(
+        "IO error: While pread offset 0 len 9: {}: Input/output error",
+        table.display()
+    ));
+    for retried in [Duration::ZERO, BAD_SECTOR_WAIT] {
+        adapter(&engine).report_failed_read(&[], &error, retried);
+        assert_eq!(
+            DiskEngine::is_marked_corrupt(dir.path()),
+            !retried.is_zero()
+        );
+    }
+    drop(engine);
+    assert_eq!(check(&dir, "an outage").amnesia, None);
+    assert!(!DiskEngine::is_marked_corrupt(dir.path()));
+}
+
+#[test]
+fn space_comes_back_on_an_idle_store() {
+    // Tombstone records, scattered deletes, a moved range, and a dropped bucket.
+    let cases = [
+        (0..20_000, 2, Some(Bytes::from("tombstone"))),
+        (0..20_000, 2, None),
+        (2_000..9_000, 1, None),
+        (10_000..20_000, 1, None),
+    ];
+    let stores = cases.map(|(numbers, step, rest)| {
+        let (dir, mut engine) = fresh(DiskOptions {
+            table_bytes: 128 << 10,
+            ..options()
+        });
+        put(&mut engine, 0..20_000);
+        assert_eq!(compact(&engine), None);
+        let numbers = numbers.step_by(step);
+        let bytes_max = bytes_of(&dir, "") - 900 * numbers.clone().count() as u64;
+        set(&mut engine, numbers, |_| rest.clone());
+        (engine, dir, bytes_max)
+    });
+    for (engine, dir, bytes_max) in &stores {
+        until("the files shrink", || bytes_of(dir, "") < *bytes_max);
+        assert!(engine.get(Table::Objects, &key(1)) == Ok(Some(value(1))));
+    }
+}
+
+#[test]
+fn scans_do_not_keep_passing_the_markers_of_a_drained_queue() {
+    let (_dir, mut engine) = fresh(options());
+    // Too few bytes to be worth reclaiming.
+    set(&mut engine, 0..10_000, |_| Some(Bytes::new()));
+    assert_eq!(compact(&engine), None);
+    set(&mut engine, 0..10_000, |_| None);
+    let rocks = adapter(&engine);
+    let passes_few = || {
+        let mut options = ReadOptions::default();
+        options.set_max_skippable_internal_keys(100);
+        let db = rocks.db().unwrap();
+        let mut cursor = db.raw_iterator_opt(options);
+        cursor.seek([Table::Objects as u8]);
+        cursor.status().is_ok()
+    };
+    assert!(!passes_few());
+    assert_eq!(
+        engine
+            .scan(Table::Objects, &Bounds::everything())
+            .unwrap()
+            .items,
+        []
+    );
+    // The scan has asked for a flush, which the next commit schedules.
+    engine.commit(&[], Persist::Later).unwrap();
+    until("the markers are gone", passes_few);
+}
+
+#[test]
+fn a_write_stall_delays_commits_and_is_counted() {
+    let (_dir, mut engine) = fresh(DiskOptions {
+        table_bytes: 32 << 10,
+        ..options()
+    });
+    // Any backlog stops writes.
+    adapter(&engine)
+        .db()
+        .unwrap()
+        .set_options(&[("hard_pending_compaction_bytes_limit", "1")])
+        .unwrap();
+    let mut next = 0;
+    until("a commit is stalled", || {
+        for _ in 0..20 {
+            put(&mut engine, next..next + 100);
+            next += 100;
+        }
+        engine.reader.statistics().write_stalls > 0
+    });
+    let statistics = engine.reader.statistics();
+    assert!(!statistics.is_stalled && !statistics.write_stall_time.is_zero());
+    assert!(
+        (0..next).all(|number| engine.get(Table::Objects, &key(number)) == Ok(Some(value(number))))
+    );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn memory_open_files_and_the_wal_stay_within_their_limits() {
+    let (dir, mut engine) = fresh(DiskOptions {
+        cache_bytes: MIB,
+        memtable_bytes_max: MIB,
+        table_bytes: 64 << 10,
+        open_files_max: 40,
+        ..options()
+    });
+    for first in (0..20_000).step_by(200) {
+        put(&mut engine, first..first + 200);
+    }
+    until("old WALs are deleted", || bytes_of(&dir, ".log") < 3 * MIB);
+    assert_eq!(compact(&engine), None);
+    assert!((0..20_000).all(|number| engine.get(Table::Objects, &key(number)).unwrap().is_some()));
+    let statistics = engine.reader.statistics();
+    assert!(statistics.tables_by_level.iter().sum::<usize>() > 100);
+    assert!(
+        (MIB..=5 * MIB).contains(&statistics.memory_bytes),
+        "{statistics:?}"
+    );
+    let open = fs::read_dir("/proc/self/fd")
+        .unwrap()
+        .filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+    let open = open
+        .filter(|path| path.starts_with(dir.path().join("engine")))
+        .count();
+    assert!((1..=40).contains(&open), "{open}");
+}

@@ -1,0 +1,174 @@
+//! Fills a real file system under RocksDB: a tmpfs in a mount namespace of the test's own.
+//!
+//! This is a separate binary, because a child process briefly inherits the directory locks of other tests.
+#![cfg(test)]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a test that fills a real disk, and waits for threads"
+)]
+
+use std::{
+    env, fs,
+    path::PathBuf,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quorate_core::storage::{BucketId, RecordKey, Table, Write};
+use quorate_store::{CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist};
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+
+const DISK_BYTES: usize = 64 << 20;
+
+/// Runs the current test again with a small disk. Returns that disk in the child process only.
+fn small_disk() -> Option<PathBuf> {
+    if let Some(disk) = env::var_os("SMALL_DISK") {
+        return Some(disk.into());
+    }
+    let disk = tempfile::tempdir().unwrap();
+    let script = format!(
+        "mount -t tmpfs -o size={DISK_BYTES} tmpfs \"$SMALL_DISK\" && exec \"$0\" --exact \"$1\""
+    );
+    let output = Command::new("unshare")
+        .args(["-rm", "sh", "-c", &script])
+        .arg(env::current_exe().unwrap())
+        .arg(thread::current().name().unwrap())
+        .env("SMALL_DISK", disk.path())
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && text.contains("1 passed"),
+        "{text}"
+    );
+    None
+}
+
+fn options(disk_reserve_bytes: u64) -> DiskOptions {
+    DiskOptions {
+        engine: Some(EngineKind::RocksDb),
+        table_bytes: 512 << 10,
+        disk_reserve_bytes,
+        ..DiskOptions::default()
+    }
+}
+
+fn key(number: u64) -> Bytes {
+    RecordKey::new(number.reverse_bits(), BucketId(1), "key".into()).store_key()
+}
+
+fn value(number: u64) -> Bytes {
+    let mut bytes = vec![0; 20_000];
+    Pcg64Mcg::new(u128::from(number << 8)).fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+/// Returns false if the disk is full.
+fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
+    let write = Write::Put {
+        table: Table::Objects,
+        key: key(number),
+        value,
+    };
+    let outcome = engine.commit(&[write], Persist::Later);
+    assert!(
+        matches!(outcome, Ok(()) | Err(CommitError::Full)),
+        "{outcome:?}"
+    );
+    outcome.is_ok()
+}
+
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let limit = Instant::now() + Duration::from_mins(2);
+    while !is_so() {
+        assert!(Instant::now() < limit, "{what}: never");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn compact(engine: &DiskEngine) -> Option<String> {
+    let reader = engine.reader();
+    let wish = reader.compaction().fulfilled + 1;
+    reader.compact(wish);
+    until("the compaction ends", || {
+        reader.compaction().fulfilled == wish
+    });
+    reader.compaction().failure
+}
+
+#[test]
+fn deletes_empty_a_disk_that_the_store_has_filled() {
+    let Some(disk) = small_disk() else { return };
+    let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
+    let mut count = 0;
+    let mut refusals = 0;
+    until("the disk stays full", || {
+        while put(&mut engine, count, value(count)) {
+            count += 1;
+            refusals = 0;
+        }
+        refusals += 1;
+        refusals > 10 && engine.reader().statistics().pending_compaction_bytes == 0
+    });
+    assert!(count > 1_500, "{count}");
+    for number in 0..count {
+        until("a delete is accepted", || {
+            put(&mut engine, number, "tombstone".into())
+        });
+    }
+    until("the space is back", || engine.disk_bytes() < 8 << 20);
+    until("puts resume", || put(&mut engine, count, value(count)));
+}
+
+#[test]
+fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
+    let Some(disk) = small_disk() else { return };
+    let (dir, ballast) = (disk.join("data"), disk.join("ballast"));
+    let (mut engine, _) = DiskEngine::open(&dir, options(0)).unwrap();
+    let mut count = 0;
+    let refused = u64::MAX;
+    for victim in ["WAL", "empty WAL", "new log", "flush", "compaction"] {
+        for _ in 0..130 {
+            assert!(put(&mut engine, count, value(count)));
+            count += 1;
+        }
+        if matches!(victim, "empty WAL" | "compaction") {
+            assert_eq!(compact(&engine), None);
+        }
+        // Background work may free space at any time, so fill the disk until the error happens.
+        until(victim, || {
+            if matches!(victim, "new log" | "flush") {
+                put(&mut engine, 0, value(0));
+            }
+            fs::write(&ballast, vec![0; DISK_BYTES]).unwrap_err();
+            if victim == "flush" {
+                // Room for the header of the next WAL.
+                let length = usize::try_from(ballast.metadata().unwrap().len()).unwrap();
+                fs::write(&ballast, vec![0; length - 8_192]).ok();
+            }
+            if victim.contains("WAL") {
+                !put(&mut engine, refused, vec![1; 16 << 20].into())
+            } else {
+                compact(&engine).is_some()
+            }
+        });
+        assert!(matches!(engine.flush(), Ok(()) | Err(CommitError::Full)));
+        assert!(engine.get(Table::Objects, &key(0)) == Ok(Some(value(0))));
+        fs::remove_file(&ballast).unwrap();
+        until(victim, || {
+            put(&mut engine, 0, value(0)) && compact(&engine).is_none()
+        });
+        engine.flush().unwrap();
+    }
+    drop(engine);
+    let (engine, opened) = DiskEngine::open(&dir, options(0)).unwrap();
+    assert_eq!((opened.amnesia, opened.refused), (None, None));
+    assert!(engine.get(Table::Objects, &key(refused)) == Ok(None));
+    assert!(
+        (0..count)
+            .all(|number| engine.get(Table::Objects, &key(number)) == Ok(Some(value(number))))
+    );
+}
