@@ -67,6 +67,13 @@ def load(options):
     return json.loads(run(BENCH, line))
 
 
+def set_memory(node, size):
+    run(QUORATE, f"dev node stop n{node}")
+    settings = node_file(node, "node.toml")
+    settings.write_text(re.sub("(?m)^memory = .*", f'memory = "{size}"', settings.read_text()))
+    run(QUORATE, f"dev node start n{node}")
+
+
 def lose_disk():
     run(QUORATE, "dev node kill n3")
     shutil.rmtree(node_file(3, "data"))
@@ -103,8 +110,8 @@ def mset_keys_per_second(options):
     return 10 * float(run("valkey-benchmark", line).splitlines()[-1].split('"')[3])
 
 
-def measure_quorate():
-    with cluster(""):
+def measure_quorate(flags):
+    with cluster(flags):
         puts = load("--workload put --duration 5s")["ops_per_second"]
         half_load = f"--workload put --duration 5s --rate {puts / 2:.0f}"
         calm = load(half_load)["latency_us"]["put"]["p99"]
@@ -117,7 +124,7 @@ def measure_quorate():
         until(lambda: not metric(3, "quorate_rebuilding"))
         run(QUORATE, "dev add")
         took["add a node"] = seconds("join", join)
-    with cluster(""):
+    with cluster(flags):
         run(QUORATE, "bucket create redis --mode strong")
         mset = mset_keys_per_second(f"-p 6400 -a {token()}")
         took["restore"] = seconds("restore", run, QUORATE, "restore saved")
@@ -169,10 +176,10 @@ def measure_valkey():
         }
 
 
-def compare(count):
+def compare(count, flags):
     write_documents(count)
     theirs = measure_valkey()
-    ours, puts, mset, slowdown = measure_quorate()
+    ours, puts, mset, slowdown = measure_quorate(flags)
     print("| | Quorate | keys/s | ÷ single puts | Valkey |\n|---|--:|--:|--:|--:|")
     for job, took in ours.items():
         rate = count / took * (0.75 if job == "add a node" else 1)  # the share of a fourth node
@@ -196,10 +203,7 @@ class Trial:
         return self.noise[start : start + VALUE_BYTES]
 
     def enlarge(self, node):
-        run(QUORATE, f"dev node stop n{node}")
-        settings = node_file(node, "node.toml")
-        settings.write_text(re.sub("(?m)^memory = .*", 'memory = "1GiB"', settings.read_text()))
-        run(QUORATE, f"dev node start n{node}")
+        set_memory(node, "1GiB")
         self.nodes.append(node)
 
     def write(self, bucket, every, version):
@@ -252,10 +256,10 @@ class Trial:
         p99 = max(one["latency_us"].get("put", {}).get("p99", math.inf) for one in runs) / 1000
         print(f"| {label} | {job.result():.0f} s | {memory} MiB | {disks} | {p99:.0f} ms | {failed} |")
 
-    def run(self):
+    def run(self, flags):
         print("| | time | peak memory | GB on the nodes | worst p99 of puts | failed requests |")
         print("|---|--:|--:|--:|--:|--:|")
-        with cluster(""):
+        with cluster(flags):
             for node in (1, 2, 3):
                 self.enlarge(node)
             self.phase("load", self.write, "default", 1, 0)
@@ -273,15 +277,17 @@ def main():
     size = parser.add_mutually_exclusive_group()
     size.add_argument("--keys", type=int, default=2_000_000, help="the documents of the comparison")
     size.add_argument("--gigabytes", type=float, help="the data of each node; needs six times that on disk")
+    parser.add_argument("--engine", choices=["fjall", "rocksdb"], help="by default, that of `quorate dev`")
     options = parser.parse_args()
+    flags = f"--engine {options.engine}" if options.engine else ""
     sys.stdout.reconfigure(line_buffering=True)
     os.environ.pop("QUORATE_PROFILE", None)
     with tempfile.TemporaryDirectory(prefix="quorate-bulk-") as directory:
         os.chdir(directory)
         if options.gigabytes:
-            Trial(options.gigabytes).run()
+            Trial(options.gigabytes).run(flags)
         else:
-            compare(options.keys)
+            compare(options.keys, flags)
 
 
 if __name__ == "__main__":

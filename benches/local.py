@@ -32,9 +32,9 @@ def operate(line, tolerated=()):
 
 
 @contextlib.contextmanager
-def cluster(options):
+def cluster(options, program=QUORATE):
     try:
-        run(QUORATE, f"dev {options} --detach")
+        run(program, f"dev {options} --detach")
         converge()
         yield
     finally:

@@ -24,6 +24,10 @@ jobs:
       - uses: actions/setup-node@v4 # Keyv's tests need a newer Node.js than Debian's
         with:
           node-version: 22.18.0
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: .ci/run

@@ -5,6 +5,7 @@ mod backup_security;
 mod cut;
 mod data;
 mod documents;
+mod engines;
 mod health;
 mod import;
 mod init;

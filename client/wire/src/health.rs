@@ -11,6 +11,10 @@ words! {
         DiskHanging = "disk_hanging",
         /// Less space is free than `disk_free_min`.
         DiskFull = "disk_full",
+        /// Writes have waited unusually long for the storage engine's compactions.
+        WriteStall = "write_stall",
+        /// The node's data is near or above the size that its storage engine handles well.
+        EngineLimit = "engine_limit",
         /// The node has asked to join, and no operator has staged its join.
         NotAdmitted = "not_admitted",
         /// The node was removed as dead, and the members reject it.
@@ -36,6 +40,8 @@ impl ConditionKind {
         match self {
             Self::DiskHanging => "the disk hangs",
             Self::DiskFull => "the disk is nearly full",
+            Self::WriteStall => "writes wait for compactions",
+            Self::EngineLimit => "near the size limit of the storage engine",
             Self::NotAdmitted => "waits to be staged",
             Self::Removed => "removed from the ring",
             Self::LeftRing => "no longer in the ring",

@@ -373,6 +373,9 @@ pub struct NodeStatus {
     /// The cluster version that a release must support to open the node's data directory; `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_version: Option<ClusterVersion>,
+    /// The storage engine that the node has reported. See [`engine_name`](Self::engine_name).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
     /// Seconds since the node started.
     pub uptime_seconds: u64,
     /// The peer that has gone longest without a successful anti-entropy comparison with this node,
@@ -475,6 +478,17 @@ impl NodeStatus {
     #[must_use]
     pub const fn has_answered(&self) -> bool {
         self.version.is_some()
+    }
+
+    /// Returns the node's storage engine, `fjall` or `rocksdb`; empty if the node has not answered.
+    #[must_use]
+    pub fn engine_name(&self) -> &str {
+        match &self.engine {
+            Some(engine) => engine,
+            // Release 0.3 does not report its only engine.
+            None if self.has_answered() => "fjall",
+            None => "",
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod bootstrap;
+mod engine;
 mod open;
 mod record;
 mod rejoin;

@@ -7,6 +7,7 @@
 //! Parsing does no IO: `files` reads the file.
 
 pub mod build;
+mod engine;
 pub(crate) mod error;
 pub(crate) mod files;
 mod redis;
@@ -28,6 +29,7 @@ use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    engine::EngineSetting,
     redis::{RedisMulti, RedisPipeline},
     units::{SizeSetting, TimeSetting},
 };
@@ -99,6 +101,9 @@ pub struct NodeConfig {
     /// The data directory.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
+    /// The storage engine of a new data directory. An existing directory must already have this engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<EngineSetting>,
     /// The node's site, `main` by default. Must match the node's entry in `members`, if that list is not
     /// empty. It never changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -119,8 +124,8 @@ pub struct NodeConfig {
     /// messages between replicas continue, down to the store's own reserve of 16 times `table_size`.
     #[serde(default = "disk_free_min")]
     pub disk_free_min: SizeSetting,
-    /// The size of the store's files (SSTables). A large node needs large ones, because the engine stalls
-    /// with thousands. A data directory keeps the size with which it was created.
+    /// The size of the store's files (SSTables). Larger files mean fewer open files, but a larger disk
+    /// reserve. A fjall data directory keeps the size with which it was created.
     #[serde(default = "table_size")]
     pub table_size: SizeSetting,
     /// The most that the scrub (the check of all stored records) reads in a second.

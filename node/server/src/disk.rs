@@ -2,5 +2,4 @@
 
 pub(crate) mod readers;
 pub(crate) mod store_thread;
-pub(crate) mod turns;
 pub(crate) mod watchdog;

@@ -67,7 +67,6 @@ use crate::{
     disk::{
         readers::{ReadResult, Readers},
         store_thread::Store,
-        turns::is_turn_to_reopen,
         watchdog::Watchdog,
     },
     net::{buffers::Buffers, clients::Clients, codec::send_response, link::Link},
@@ -248,6 +247,8 @@ pub(super) struct DiskSpace {
     /// Wakes the health monitor after each check of the disk.
     pub(super) checked: Notify,
     pub(super) watchdog: Arc<Watchdog>,
+    /// Commits are watched separately, because they also wait during a write stall.
+    pub(super) commit_watchdog: Arc<Watchdog>,
 }
 
 /// The result of the periodic disk check: used space, free space and compaction progress.
@@ -257,6 +258,8 @@ pub(super) struct DiskState {
     /// Free bytes on the disk; `None` if the system does not report them.
     free: Option<u64>,
     compaction: Compaction,
+    /// True while commits wait for compactions.
+    is_stalled: bool,
 }
 
 impl Host {
@@ -647,18 +650,14 @@ impl Host {
         let inner = self.inner();
         let store = inner.store.reader().clone();
         let wish = inner.node.compaction_due();
-        let config = Arc::clone(inner.node.view().config());
         drop(inner);
-        // During a rebuild, a quorum may need all other replicas, so none of them should pause.
-        store.defer_reclaiming(
-            config
-                .ring
-                .members()
-                .iter()
-                .any(|member| config.suspends(member.id)),
-        );
-        let me = NodeId::of_name(&self.name);
-        store.set_reopen_allowed(is_turn_to_reopen(&config.ring, me, self.load_time_ms()));
+        // A read or a compaction can fail the store while the node has nothing to commit.
+        if let Some(reason) = store.failure() {
+            self.inner().failure = Some(ServeError::store(&self.disk.dir, &reason));
+            self.failed.cancel();
+        }
+        let statistics = store.statistics();
+        self.metrics.engine.update(&statistics);
         if let Some(wish) = wish {
             store.compact(wish);
         }
@@ -669,6 +668,7 @@ impl Host {
                 .watchdog
                 .watch(|| fs4::available_space(&self.disk.dir).ok()),
             compaction: store.compaction(),
+            is_stalled: statistics.is_stalled,
         }
     }
 
@@ -692,6 +692,7 @@ impl Host {
                 disk_bytes: disk.used,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,
+                engine: Some(inner.store.reader().engine().name()),
                 is_debug_build: cfg!(debug_assertions),
                 unreachable: failures.collect(),
                 certificate_expires: expiry.own.min(expiry.ca),

@@ -151,6 +151,8 @@ class Cluster:
         script += [f"mount --bind {os.environ['QUORATE']} quorate", f"mount --bind {self.hosts} etc/hosts"]
         for system in filter(os.path.exists, ["/lib", "/lib64", "/usr", "/proc", "/dev"]):
             script += [f"mkdir .{system}", f"mount --rbind {system} .{system}"]
+        if rocksdb := os.environ.get("ROCKSDB_LIB_DIR"):
+            script += ["mkdir rocksdb", f"mount --bind {rocksdb} rocksdb", "export LD_LIBRARY_PATH=/rocksdb"]
         for mount in pod.container["volumeMounts"]:
             at, options = f".{mount['mountPath']}", "bind,ro" if mount.get("readOnly") else "bind"
             inner = mount.get("subPath") or pod.expand(mount.get("subPathExpr", ""))

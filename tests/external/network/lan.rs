@@ -283,8 +283,9 @@ impl Lan {
             let out = format!("node{number}/tls");
             let node = ["tls", "node", "--ca", "ca", "--host", &host];
             make(&[&node[..], &["--name", &name, "--out", &out]].concat());
+            // The tests search the data files for values, which the compression of RocksDB would hide.
             let text = format!(
-                "name = \"{name}\"\nlisten = \"{}\"\nsite = \"{site}\"\n{join}\n\
+                "name = \"{name}\"\nlisten = \"{}\"\nsite = \"{site}\"\n{join}\nengine = \"fjall\"\n\
                  [tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
                  cluster_key = \"tls/cluster.key\"\n{members}",
                 address(number)

@@ -219,7 +219,7 @@ class Quorate(Product):
 
     def examine(self, scratch):
         """All replicas must become identical without help."""
-        profile = {"PATH": os.environ["PATH"], "QUORATE_PROFILE": str(scratch / "dev/client.toml")}
+        profile = os.environ | {"QUORATE_PROFILE": str(scratch / "dev/client.toml")}
         for words in (["cluster", "wait-converged", "--timeout", "60s"], ["verify"], ["cluster", "status"]):
             subprocess.run([self.program, *words], env=profile, check=True, stdout=2)
 

@@ -66,9 +66,9 @@ fn check_data(dev: &Dev) {
     assert_eq!(redis.ask("ZSCORE sorted a"), "1.5");
 }
 
-#[test]
-fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
-    let dev = unpack("0.3.0");
+/// Starts the cluster of a fixture.
+fn start(release: &str) -> Dev {
+    let dev = unpack(release);
     // The fixture will outlive its certificates.
     let renew = |holder: &str| {
         dev.ok(&words(
@@ -84,6 +84,12 @@ fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
     }
     dev.up().result().unwrap();
     dev.wait_until_settled();
+    dev
+}
+
+#[test]
+fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
+    let dev = start("0.3.0");
 
     // Neither repair nor a rebuild may have covered for something that was misread.
     let nodes = wait_until("all nodes reach each other at their new addresses", || {
@@ -133,6 +139,41 @@ fn finalize(dev: &Dev) {
     check("ready", 1, "quorate store 3\n");
     dev.ok(&words("cluster finalize --yes"));
     check("finalized", 2, "quorate store 4\n");
+}
+
+#[test]
+#[cfg(feature = "rocksdb")]
+fn new_directories_get_rocksdb_only_after_finalizing() {
+    let dev = start("0.3.0");
+    let wipe = || {
+        dev.node("stop", 1);
+        fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    };
+    let rebuild = || {
+        dev.node("start", 1);
+        dev.wait_until_settled();
+        dev.engine(1)
+    };
+    wipe();
+    dev.set(1, "engine", Some("rocksdb"));
+    super::engines::check_refused(&dev, "quorate cluster finalize");
+    dev.set(1, "engine", None);
+    assert_eq!(rebuild(), "fjall");
+
+    // A replaced founder does not even know that it was a member.
+    wipe();
+    fs::remove_file(dev.path("node1/node.joined")).unwrap();
+    assert_eq!(rebuild(), "fjall");
+    dev.ok(&words("dev add"));
+    dev.insist(&words("ring stage join n5"));
+    assert_eq!(dev.engine(NODES + 1), "fjall");
+
+    dev.insist(&words("cluster finalize --yes"));
+    dev.wait_until_settled();
+    wipe();
+    assert_eq!(rebuild(), "rocksdb");
+    assert_eq!(dev.engine(2), "fjall");
+    check_data(&dev);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 mod counters;
 mod directories;
+#[cfg(feature = "rocksdb")]
+mod engines;
 mod examples;
 mod late;
 mod library;
@@ -33,13 +35,14 @@ use std::{
 
 use quorate_client::{ErrorCode, Got};
 use quorate_harness::{
-    Dev, wait_until, wait_until_async,
-    writers::{hold, under_fire},
+    Dev, on_each_engine, wait_until, wait_until_async,
+    writers::{hold, under_fire, writing},
 };
 
-#[test]
-fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once() {
-    under_fire(|dev| {
+on_each_engine!(acknowledged_writes_survive_the_killing_of_all_nodes_at_once);
+fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once(engine: &str) {
+    let dev = Dev::with_engine(3, engine);
+    writing(&dev, |_| {
         for _ in 0..2 {
             (1..=3).for_each(|number| dev.node("kill", number));
             (1..=3).for_each(|number| dev.node("start", number));

@@ -74,9 +74,19 @@ impl Dev {
 
     /// Starts that many nodes, and waits until they are ready.
     pub fn of(nodes: u16) -> Self {
+        Self::with_options(nodes, &[])
+    }
+
+    /// Starts that many nodes with a storage engine, and waits until they are ready.
+    pub fn with_engine(nodes: u16, engine: &str) -> Self {
+        Self::with_options(nodes, &["--engine", engine])
+    }
+
+    fn with_options(nodes: u16, options: &[&str]) -> Self {
         let dev = Self::idle();
         let mut up = dev.launch(&["--detach", "--nodes", &nodes.to_string()]);
-        up.stdin(dev.watchdog.as_ref().unwrap().delay());
+        up.args(options)
+            .stdin(dev.watchdog.as_ref().unwrap().delay());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
         // On a loaded machine, a node may report that it is ready before it has heard from the others.
@@ -126,6 +136,28 @@ impl Dev {
     /// Applies `start`, `stop`, `kill`, `pause` or `resume` to a node.
     pub fn node(&self, action: &str, number: u16) {
         self.ok(&["dev", "node", action, &number.to_string()]);
+    }
+
+    /// Changes or removes a text setting at the top level of a node's `node.toml`.
+    pub fn set(&self, number: u16, key: &str, value: Option<&str>) {
+        let path = self.path(&format!("node{number}/node.toml"));
+        let old = fs::read_to_string(&path).unwrap();
+        let start = format!("{key} = ");
+        let mut new = value.map_or_else(String::new, |value| format!("{start}{value:?}\n"));
+        new.extend(
+            old.split_inclusive('\n')
+                .filter(|line| !line.starts_with(&start)),
+        );
+        fs::write(path, new).unwrap();
+    }
+
+    /// Returns the storage engine that `cluster status` shows for a node.
+    pub fn engine(&self, number: u16) -> String {
+        wait_until("the node reports its engine", || {
+            let status = self.run(&["cluster", "status"]).json;
+            let engine = status["nodes"][usize::from(number) - 1]["engine"].as_str()?;
+            (!engine.is_empty()).then(|| engine.to_owned())
+        })
     }
 
     /// Returns the QUIC address of a node, for `--node`.

@@ -16,6 +16,7 @@ pub mod cases;
 mod command;
 mod dev;
 pub mod embedded;
+mod engines;
 pub mod http;
 pub mod output;
 mod ports;
@@ -29,6 +30,7 @@ pub use command::{
     Dialogue, Ended, bash, copy_dir, ended, files_with, quorate_in, run_in, signal, spawn, words,
 };
 pub use dev::{Dev, print_log_tail};
+pub use engines::DEFAULT_ENGINE;
 pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
 pub use wait::{Attempt, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};

@@ -65,6 +65,9 @@ fn build() -> Vec<PathBuf> {
     if cfg!(feature = "otlp") {
         cargo.args(["--features", "otlp"]);
     }
+    if cfg!(feature = "rocksdb") {
+        cargo.args(["--features", "rocksdb"]);
+    }
     // Cargo describes this package in the test's environment. The build script of `ring` watches
     // these variables, and would run again if it saw them.
     for (name, _) in env::vars_os() {

@@ -66,6 +66,8 @@ pub type Gauges = Vec<(&'static str, usize, usize)>;
 /// Facts that only the server can observe, such as free disk space.
 #[derive(Clone, Debug, Default)]
 pub struct HostStatus {
+    /// The name of the storage engine; `None` in the simulator.
+    pub engine: Option<&'static str>,
     /// Size of the store in bytes.
     pub disk_bytes: u64,
     /// Free bytes on the store's disk; zero if unknown.

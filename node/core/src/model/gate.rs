@@ -53,3 +53,6 @@ pub const RESTORE: Gate = Gate::v2("restoring a backup");
 
 /// The guard in a forwarded write, and a load's confirmation that outlasts a change of its owner.
 pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on all nodes");
+
+/// A data directory with the storage engine `rocksdb`.
+pub const ROCKSDB: Gate = Gate::v2("the RocksDB storage engine");

@@ -584,6 +584,7 @@ impl<'a> View<'a> {
             issuer: self.shared.cluster.host_status.issuer.clone(),
             trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
             version: Some(self.shared.cluster.host_status.version().to_owned()),
+            engine: self.shared.cluster.host_status.engine.map(str::to_owned),
             supported_version: Some(ClusterVersion::NEWEST),
             directory_version: Some(self.parts.rebalance.directory_version),
             draining: self.shared.cluster.drained.is_some(),

@@ -14,7 +14,7 @@ use quorate_core::{
     storage::{Table, Write, ring::store_directory_version},
 };
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
-use quorate_store::{Engine as _, FjallEngine, Persist};
+use quorate_store::{DiskEngine, Engine as _, Persist};
 
 use super::record::MembershipFile;
 use crate::{
@@ -64,7 +64,7 @@ fn meta_write(key: &'static [u8], value: Bytes) -> Write {
 /// binds a new directory to `site`.
 pub(super) fn bind_site(
     config: &NodeConfig,
-    engine: &FjallEngine,
+    engine: &DiskEngine,
     site: &str,
 ) -> Result<Option<Write>, ServeError> {
     match read_meta(config, engine, META_SITE_KEY)? {
@@ -79,17 +79,21 @@ pub(super) fn bind_site(
 }
 
 /// Finds the cluster's name and founding ring. If they come from another member, they are made durable
-/// at once.
+/// at once. `welcome` is the result of [`join_unless_founding`], if that has been called.
 pub(super) fn discover_cluster(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     cluster: u128,
     joiner: &Joiner,
     record: &MembershipFile,
+    mut welcome: Option<Welcome>,
 ) -> Result<Bootstrap, ServeError> {
     let stored = stored_ring(config, engine)?;
-    if stored.is_none() && record.exists() {
-        return recover_from_peers(config, engine, joiner, record);
+    if stored.is_none() && welcome.is_none() {
+        welcome = join_unless_founding(config, joiner, record)?;
+    }
+    if let Some(welcome) = welcome.filter(|_| stored.is_none()) {
+        return adopt_welcome(config, engine, welcome);
     }
     if !config.members.is_empty() {
         return from_configured_members(config, engine, cluster);
@@ -108,13 +112,25 @@ pub(super) fn discover_cluster(
             stored: true,
         });
     }
-    if config.bootstrap {
-        tracing::info!(cluster = config.cluster.name, "founding a cluster");
-        return Ok(Bootstrap {
-            founding: founding_ring(config, cluster)?,
-            cluster_name: config.cluster.name.clone(),
-            stored: false,
-        });
+    tracing::info!(cluster = config.cluster.name, "founding a cluster");
+    Ok(Bootstrap {
+        founding: founding_ring(config, cluster)?,
+        cluster_name: config.cluster.name.clone(),
+        stored: false,
+    })
+}
+
+/// Gets the ring from a member, for a node that has none on disk. Returns `None` if the node is a founder.
+pub(super) fn join_unless_founding(
+    config: &NodeConfig,
+    joiner: &Joiner,
+    record: &MembershipFile,
+) -> Result<Option<Welcome>, ServeError> {
+    if record.exists() {
+        return recover_from_peers(config, joiner, record).map(Some);
+    }
+    if config.bootstrap || !config.members.is_empty() {
+        return Ok(None);
     }
     if config.join.is_empty() {
         let dir = config.data_dir.clone();
@@ -122,16 +138,15 @@ pub(super) fn discover_cluster(
     }
     let welcome = joiner.join_via_any_member(false)?;
     tracing::info!(cluster = welcome.cluster_name, "joined");
-    adopt_welcome(config, engine, welcome)
+    Ok(Some(welcome))
 }
 
 /// Gets the ring from another member, because the data directory is gone or not mounted.
 fn recover_from_peers(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
     joiner: &Joiner,
     record: &MembershipFile,
-) -> Result<Bootstrap, ServeError> {
+) -> Result<Welcome, ServeError> {
     let dir = &config.data_dir;
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
          a member of the cluster: is the volume mounted? The node will be rebuilt from the other \
@@ -149,19 +164,18 @@ fn recover_from_peers(
         cut: Cut::from_config(config),
     };
     match joiner.join_via_any_member(true) {
-        Ok(welcome) => adopt_welcome(config, engine, welcome),
         Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
             dir: dir.clone(),
             record: record.path(),
             problems,
         }),
-        Err(error) => Err(error),
+        other => other,
     }
 }
 
 pub(super) fn adopt_welcome(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     welcome: Welcome,
 ) -> Result<Bootstrap, ServeError> {
     let strange = |error: &dyn std::fmt::Display| ServeError::NotJoined {
@@ -220,7 +234,7 @@ fn founding_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError>
 /// Reads an entry of [`Table::Meta`].
 pub(super) fn read_meta(
     config: &NodeConfig,
-    engine: &FjallEngine,
+    engine: &DiskEngine,
     key: &[u8],
 ) -> Result<Option<Bytes>, ServeError> {
     engine
@@ -228,7 +242,7 @@ pub(super) fn read_meta(
         .map_err(|error| ServeError::store(&config.data_dir, &error))
 }
 
-fn stored_ring(config: &NodeConfig, engine: &FjallEngine) -> Result<Option<Ring>, ServeError> {
+fn stored_ring(config: &NodeConfig, engine: &DiskEngine) -> Result<Option<Ring>, ServeError> {
     let bytes = read_meta(config, engine, META_RING_KEY)?;
     let ring = bytes.map(|bytes| Ring::from_bytes(&bytes)).transpose();
     ring.map_err(|error| ServeError::store(&config.data_dir, &error))
@@ -237,7 +251,7 @@ fn stored_ring(config: &NodeConfig, engine: &FjallEngine) -> Result<Option<Ring>
 /// Builds the founding ring from `members` in the configuration. A stored ring must have the same founders.
 fn from_configured_members(
     config: &NodeConfig,
-    engine: &FjallEngine,
+    engine: &DiskEngine,
     cluster: u128,
 ) -> Result<Bootstrap, ServeError> {
     let founding = founding_ring(config, cluster)?;

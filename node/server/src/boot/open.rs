@@ -9,7 +9,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
-    effect::api::KnownMembers,
+    effect::api::{HostStatus, KnownMembers},
     model::{limits::Limits, versions::ContextKey},
     node::{META_MEMBERS_KEY, Node, Options, StoredRing},
     storage::{
@@ -18,10 +18,11 @@ use quorate_core::{
     },
 };
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
-use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
+use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, Opened, Persist};
 
 use super::{
     bootstrap::{self, read_meta},
+    engine,
     record::MembershipFile,
     rejoin,
 };
@@ -46,7 +47,7 @@ const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
 /// A node that has not sent anything yet, and what the server needs to run it.
 pub(super) struct Booted {
     pub(super) node: Node,
-    pub(super) engine: FjallEngine,
+    pub(super) engine: DiskEngine,
     pub(super) budget: MemoryBudget,
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
@@ -74,7 +75,6 @@ pub(super) fn boot(
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
     let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
-    let connection_limits = ConnectionLimits::new(budget, files);
     let credentials = load_credentials(config)?;
     let cluster = credentials.identity().cluster;
     let KeyFile { secret, tokens } = read_key_file(&config.tls.cluster_key)?;
@@ -88,16 +88,20 @@ pub(super) fn boot(
         seed_addresses: seed_addresses(config),
         cut: Cut::from_config(config),
     };
-    let (mut engine, opened) = FjallEngine::open(
+    let mut record = MembershipFile::read(config, cluster);
+    let (kind, welcome) = engine::choose(config, &joiner, &record)?;
+    let budget = budget.with_engine(kind);
+    let connection_limits = ConnectionLimits::new(budget, files);
+    let (mut engine, opened) = DiskEngine::open(
         &config.data_dir,
         store_options(config, budget, connection_limits.store_files),
     )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     rejoin::rejoin_if_due(config, &mut engine, &joiner, clock.now().wall_ms)?;
-    let mut record = MembershipFile::read(config, cluster);
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
-    let known = bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record)?;
+    let known =
+        bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &record, welcome)?;
     let writes = known.pending_writes().into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !record.exists() {
@@ -112,6 +116,7 @@ pub(super) fn boot(
     };
     tracing::info!(
         name = config.name,
+        engine = kind.name(),
         uuid = %identity.uuid,
         boot = identity.boot,
         rebuilding = identity.rebuilding,
@@ -135,6 +140,10 @@ pub(super) fn boot(
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
     node.handle_known(&known_members(config, &engine, &me)?);
+    node.handle_host_status(HostStatus {
+        engine: Some(kind.name()),
+        ..HostStatus::default()
+    });
     let keys_file = config.data_dir.join("net.keys");
     let keys = endpoint_keys(&keys_file)?;
     // The first process on a data directory writes this file, and no later one changes it.
@@ -168,8 +177,9 @@ fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
     }
 }
 
-fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> FjallOptions {
-    FjallOptions {
+fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> DiskOptions {
+    DiskOptions {
+        engine: config.engine.map(|setting| setting.0),
         open_files_max,
         table_bytes: config.table_size.0,
         disk_reserve_bytes: 16 * config.table_size.0,
@@ -190,7 +200,7 @@ fn seed_addresses(config: &NodeConfig) -> Vec<String> {
 /// with the writes in `more`.
 fn establish_identity(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     cluster: u128,
     node: NodeId,
     opened: &Opened,
@@ -229,7 +239,7 @@ fn establish_identity(
 /// Collects the members that the node knows from its configuration file and its store, and itself.
 fn known_members(
     config: &NodeConfig,
-    engine: &FjallEngine,
+    engine: &DiskEngine,
     own: &Member,
 ) -> Result<KnownMembers, ServeError> {
     let listed = config.members.iter().map(MemberConfig::member);

@@ -18,7 +18,7 @@ use quorate_core::{
         quarantine::{self, QUARANTINE_PREFIX},
     },
 };
-use quorate_store::{Engine as _, FjallEngine, Persist};
+use quorate_store::{DiskEngine, Engine as _, Persist};
 use quorate_wire::QuarantineReason;
 
 use super::bootstrap::adopt_welcome;
@@ -60,7 +60,7 @@ pub(super) fn record_eviction(dir: &Path, eviction: Eviction) -> ServeError {
 /// that cluster responds.
 pub(super) fn rejoin_if_due(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     joiner: &Joiner,
     now_ms: u64,
 ) -> Result<(), ServeError> {
@@ -100,12 +100,7 @@ fn read_address(file: &Path) -> Result<Option<String>, ServeError> {
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.
-fn clear(
-    dir: &Path,
-    engine: &mut FjallEngine,
-    table: Table,
-    now_ms: u64,
-) -> Result<(), ServeError> {
+fn clear(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Result<(), ServeError> {
     let mut bounds = Bounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
     loop {
         let page = engine.scan(table, &bounds);

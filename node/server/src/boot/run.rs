@@ -132,7 +132,8 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
         }
-    })?;
+    })
+    .map_err(ServeError::diagnose)?;
     let sockets = Sockets::bind(config)?;
     let runtime = build_runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(
@@ -328,6 +329,7 @@ async fn run_node(
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
     let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
     if let Some(error) = host.take_failure().or_else(flush_failure) {
+        let error = error.diagnose();
         tracing::error!("{error}");
         return Err(error);
     }
@@ -401,9 +403,11 @@ fn build_server(
     let metrics = Metrics::new(&config.name, booted.budget.total());
     let durability = config.store_durability();
     let watchdog = Arc::new(Watchdog::default());
+    let commit_watchdog = Arc::new(Watchdog::default());
     let syncs = metrics.syncs.clone();
-    let (commands, store) = store_thread::start(booted.engine, durability, syncs, watchdog.clone())
-        .map_err(ServeError::Start)?;
+    let (commands, store) =
+        store_thread::start(booted.engine, durability, syncs, commit_watchdog.clone())
+            .map_err(ServeError::Start)?;
     let reader = commands.reader().clone();
     let buffers = Buffers::new(booted.budget);
     let watching = watchdog.clone();
@@ -428,6 +432,7 @@ fn build_server(
             free_min: config.disk_free_min.0,
             checked: Notify::new(),
             watchdog,
+            commit_watchdog,
         },
     }));
     host.set_revoked_tokens(reload::parse_credential_ids(&config.revoked_tokens));

@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::tls::{Role, TlsError};
 use quorate_core::storage::identity::IdentityError;
-use quorate_store::OpenError;
+use quorate_store::{DiskEngine, OpenError};
 
 use super::Problems;
 
@@ -113,6 +113,18 @@ pub enum ServeError {
         /// The error.
         reason: String,
     },
+    /// The store has found corruption that it cannot repair. The next start sets it aside.
+    #[error(
+        "the store in {} is corrupt: {reason}. No corrupt data was served. At its next start, the node \
+         recovers without an operator if it has other replicas",
+        dir.display()
+    )]
+    CorruptStore {
+        /// The data directory.
+        dir: PathBuf,
+        /// The error.
+        reason: String,
+    },
     /// Neither the data directory nor the configuration names a cluster.
     #[error(
         "{} belongs to no cluster yet: join one with --join HOST:PORT of any of its nodes, or \
@@ -203,10 +215,25 @@ pub enum ServeError {
 
 impl ServeError {
     pub(crate) fn store(dir: &Path, error: &impl std::fmt::Display) -> Self {
-        Self::Store {
-            dir: dir.to_owned(),
-            reason: error.to_string(),
+        let (dir, reason) = (dir.to_owned(), error.to_string());
+        Self::Store { dir, reason }
+    }
+
+    /// Tells corruption from other failures of the store. Reads the data directory.
+    pub(crate) fn diagnose(self) -> Self {
+        if let Self::Store { dir, reason } = &self
+            && DiskEngine::is_marked_corrupt(dir)
+        {
+            let (dir, reason) = (dir.clone(), reason.clone());
+            return Self::CorruptStore { dir, reason };
         }
+        self
+    }
+
+    /// True if the node recovers by itself when it starts again.
+    #[must_use]
+    pub const fn needs_restart(&self) -> bool {
+        matches!(self, Self::MustRejoin | Self::CorruptStore { .. })
     }
 
     /// Creates the error for a configuration with a single problem.
@@ -228,6 +255,7 @@ impl ServeError {
             Self::Config(_)
             | Self::NoCluster { .. }
             | Self::Tls(_)
+            | Self::Open(OpenError::OtherEngine { .. } | OpenError::MissingEngine { .. })
             | Self::WrongCertificate { .. }
             | Self::KeyIsOpen { .. }
             | Self::Duplicate(_)
@@ -242,6 +270,7 @@ impl ServeError {
             | Self::NotJoined { .. }
             | Self::UnreadableConfig(_)
             | Self::Store { .. }
+            | Self::CorruptStore { .. }
             | Self::Bind { .. }
             | Self::FewFiles { .. }
             | Self::Start(_)

@@ -15,7 +15,7 @@ use std::{
 use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
 use quorate_store::{
-    self, Bounds, CommitError, Durability, Engine, FjallEngine, FjallReader, Page, Persist, Worker,
+    self, Bounds, CommitError, DiskEngine, DiskReader, Durability, Engine, Page, Persist, Worker,
 };
 use tokio::sync::mpsc;
 
@@ -29,7 +29,7 @@ const COMPLETIONS_MAX: usize = 64;
 pub(crate) struct Store {
     commands: Option<Sender<Vec<Command>>>,
     waiting: Vec<Command>,
-    reader: FjallReader,
+    reader: DiskReader,
 }
 
 /// The join handle of the store's thread. Joining returns the error of the last flush, if any.
@@ -44,7 +44,7 @@ pub(crate) struct StoreThread {
 
 /// Starts the store's thread.
 pub(crate) fn start(
-    engine: FjallEngine,
+    engine: DiskEngine,
     durability: Durability,
     syncs: Histogram,
     watchdog: Arc<Watchdog>,
@@ -79,7 +79,7 @@ pub(crate) fn start(
 }
 
 /// Carries out a read or a scan.
-pub(crate) fn read(reader: &FjallReader, command: Command) -> Completion {
+pub(crate) fn read(reader: &DiskReader, command: Command) -> Completion {
     match command {
         Command::Read {
             ticket, table, key, ..
@@ -112,7 +112,7 @@ impl Store {
         self.waiting.push(command);
     }
 
-    pub(crate) const fn reader(&self) -> &FjallReader {
+    pub(crate) const fn reader(&self) -> &DiskReader {
         &self.reader
     }
 
@@ -141,7 +141,7 @@ impl Store {
 /// watchdog.
 #[derive(Debug)]
 struct TimedEngine {
-    engine: FjallEngine,
+    engine: DiskEngine,
     syncs: Histogram,
     watchdog: Arc<Watchdog>,
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_client::tls::Identity;
+use quorate_store::EngineKind;
 use quorate_wire::{ConditionKind, NodeCondition};
 use rustls::{
     client::verify_server_name,
@@ -22,12 +23,17 @@ use crate::{
     config::files::{PublicCertificate, PublicTls},
     disk::watchdog::HANGS_AFTER,
     net::address::OwnAddress,
-    view::health::{RENEW, disk_full, expiry},
+    view::{
+        health::{RENEW, disk_full, expiry},
+        text::size,
+    },
 };
 
 const OBSERVE_EVERY: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const REMIND_EVERY: Duration = Duration::from_hours(24);
+/// The most data for fjall. Its pauses grow quadratically with the number of its files.
+const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 
 /// The task that keeps the node's conditions up to date.
 pub(crate) struct HealthMonitor {
@@ -56,14 +62,27 @@ impl HealthMonitor {
     fn disk_conditions(&self) -> Vec<NodeCondition> {
         let Host { name, disk, .. } = &*self.host;
         let mut all = Vec::new();
-        if disk.watchdog.has_hanging_call() {
+        let inner = self.host.inner();
+        let is_commit_late = disk.commit_watchdog.has_hanging_call();
+        if disk.watchdog.has_hanging_call() || (is_commit_late && !inner.disk.is_stalled) {
             let message = format!(
                 "the disk of {name} hangs (no response for over {HANGS_AFTER:?}): stop the node, and \
                  repair or replace the disk"
             );
             all.push(NodeCondition::critical(ConditionKind::DiskHanging, message));
+        } else if is_commit_late {
+            let message = format!(
+                "writes on {name} have waited over {HANGS_AFTER:?} for compactions: reduce the write \
+                 load, add nodes, or use a faster disk"
+            );
+            all.push(NodeCondition::warning(ConditionKind::WriteStall, message));
         }
-        let free = self.host.inner().node.view().free_bytes_if_low();
+        all.extend(engine_limit(
+            name,
+            inner.store.reader().engine(),
+            inner.disk.used,
+        ));
+        let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));
         all
     }
@@ -110,6 +129,19 @@ impl HealthMonitor {
         all.dedup();
         all
     }
+}
+
+/// Warns when the store of node `name` has reached four fifths of what its engine handles well.
+fn engine_limit(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
+    (engine == EngineKind::Fjall && bytes >= FJALL_BYTES_MAX / 5 * 4).then(|| {
+        let message = format!(
+            "{name} stores {} with the fjall engine, which delays requests beyond {}: add nodes, or \
+             rebuild {name} with engine = \"rocksdb\"",
+            size(bytes),
+            size(FJALL_BYTES_MAX)
+        );
+        NodeCondition::warning(ConditionKind::EngineLimit, message)
+    })
 }
 
 /// Checks the certificate that node `name` shows to the clients at `address`.
@@ -187,5 +219,18 @@ impl Host {
     pub(crate) fn critical_condition(&self) -> Option<NodeCondition> {
         let all = self.inner().node.view().conditions();
         all.into_iter().find(|condition| condition.critical)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_fjall_warns_of_its_size_and_it_does_so_before_the_limit() {
+        let at = |engine, gigabytes: u64| engine_limit("n1", engine, gigabytes * 1_000_000_000);
+        assert_eq!(at(EngineKind::Fjall, 23), None);
+        assert!(at(EngineKind::Fjall, 24).is_some_and(|condition| !condition.critical));
+        assert_eq!(at(EngineKind::RocksDb, 1_000), None);
     }
 }

@@ -6,7 +6,7 @@
 use std::{fs, path::Path};
 
 use quorate_core::model::limits::Limits;
-use quorate_store::FjallOptions;
+use quorate_store::{DiskOptions, EngineKind};
 
 use crate::view::text::size;
 
@@ -25,6 +25,7 @@ const MEMTABLES: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
     total: usize,
+    engine: EngineKind,
 }
 
 impl MemoryBudget {
@@ -50,8 +51,14 @@ impl MemoryBudget {
             )),
             Some(_) | None => Ok(Self {
                 total: usize::try_from(total).unwrap_or(usize::MAX),
+                engine: EngineKind::Fjall,
             }),
         }
+    }
+
+    /// Returns the same budget, divided for a store with this engine.
+    pub(crate) const fn with_engine(self, engine: EngineKind) -> Self {
+        Self { engine, ..self }
     }
 
     pub(crate) const fn total(self) -> usize {
@@ -149,6 +156,16 @@ impl MemoryBudget {
         self.total - reserve - queues - MEMTABLES * self.memtable_bytes()
     }
 
+    /// The store's part of the caches. The core's cache of records gets the rest.
+    fn block_cache_bytes(self) -> usize {
+        match self.engine {
+            // A hit in the cache of records needs no other thread, so that cache gets more.
+            EngineKind::Fjall => self.cache_bytes() / 4,
+            // This block cache also holds the indexes and filters, which grow with the data.
+            EngineKind::RocksDb => self.cache_bytes() / 2,
+        }
+    }
+
     /// The limits of the core that concern memory; the others have their defaults.
     pub(crate) fn core_limits(self) -> Limits {
         let usual = Limits::default();
@@ -160,8 +177,7 @@ impl MemoryBudget {
             replica_keys_max: self.fraction(32 * KIB, usual.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
             transfer_page_bytes: self.fraction(KIB, usual.transfer_page_bytes),
-            // A hit in this cache needs no other thread, so it gets more than the block cache.
-            recent_bytes_max: self.cache_bytes() / 4 * 3,
+            recent_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
             waiters_max: self.fraction(32 * KIB, 131_072),
             // A replica has watchers for the long polls of all nodes.
             watchers_max: self.fraction(4 * KIB, 1 << 20),
@@ -171,11 +187,18 @@ impl MemoryBudget {
     }
 
     /// The settings of the store that concern memory; the others have their defaults.
-    pub(crate) fn store_options(self) -> FjallOptions {
-        FjallOptions {
-            cache_bytes: (self.cache_bytes() / 4) as u64,
+    pub(crate) fn store_options(self) -> DiskOptions {
+        let usual = DiskOptions::default();
+        DiskOptions {
+            default_engine: self.engine,
+            cache_bytes: self.block_cache_bytes() as u64,
+            open_files_max: match self.engine {
+                EngineKind::Fjall => usual.open_files_max,
+                // Each open file takes a few KiB of the reserve.
+                EngineKind::RocksDb => self.fraction(256 * KIB, 65_536),
+            },
             memtable_bytes_max: self.memtable_bytes() as u64,
-            ..FjallOptions::default()
+            ..usual
         }
     }
 }
@@ -252,7 +275,9 @@ mod tests {
     fn the_caches_grow_with_the_budget() {
         let mut before = 0;
         for total in (TOTAL_MIN..64 << 30).step_by(64 * MIB) {
-            let caches = MemoryBudget { total }.cache_bytes();
+            let caches = MemoryBudget::new(Some(total as u64), None)
+                .unwrap()
+                .cache_bytes();
             assert!(before < caches && caches < total / 4 * 3, "{total}");
             before = caches;
         }

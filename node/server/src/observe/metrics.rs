@@ -7,6 +7,7 @@ mod answers;
 mod background;
 pub(crate) mod buckets;
 mod cluster;
+mod engine;
 mod family;
 mod gossip;
 mod hints;
@@ -40,6 +41,7 @@ use self::{
     background::Background,
     buckets::BucketFamilies,
     cluster::ClusterMetrics,
+    engine::EngineMetrics,
     family::{Label, register_family, single},
     gossip::GossipMetrics,
     hints::HintMetrics,
@@ -124,6 +126,7 @@ pub(crate) struct Metrics {
     served: [[Series; OUTCOMES.len()]; OPS.len()],
     pub(crate) load: Load,
     pub(crate) syncs: Histogram,
+    pub(crate) engine: EngineMetrics,
     pub(crate) corrupt: Counter,
     pub(crate) fenced: Counter,
     pub(crate) minted: Counter,
@@ -224,6 +227,7 @@ impl Metrics {
         let reads = Reads::new(&mut registry);
         let gossip = GossipMetrics::new(&mut registry);
         let cluster = ClusterMetrics::new(&mut registry);
+        let engine = EngineMetrics::new(&mut registry);
         let mut counter = |name, help| {
             let counter = Counter::default();
             registry.register(name, help, counter.clone());
@@ -233,6 +237,7 @@ impl Metrics {
             served,
             load: Load::new(),
             syncs,
+            engine,
             answers,
             reads,
             gossip,

@@ -3,9 +3,10 @@
 //! Each request has its own connection, and uses the first stream after the hello. The asked node
 //! decides whether the new node may join; on the new node, `boot` handles the answer.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
@@ -18,6 +19,7 @@ use quorate_core::{
 use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use tokio::{
+    net::UdpSocket,
     runtime::Builder,
     time::{Instant, sleep, timeout},
 };
@@ -38,6 +40,9 @@ use crate::{
 /// How long a joining node looks for a member that answers.
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
+/// How long a founder waits for other founders that may not have started yet, and how many it asks.
+const PROBE_MAX: Duration = Duration::from_secs(5);
+const PROBED_MEMBERS_MAX: usize = 4;
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// How often a node asks one member that calls it removed, until it has a configuration that says so too.
@@ -56,7 +61,7 @@ pub(crate) struct Joiner {
 #[derive(Debug, thiserror::Error)]
 enum AskError {
     #[error(transparent)]
-    Start(#[from] std::io::Error),
+    Start(#[from] io::Error),
     #[error(transparent)]
     Tls(#[from] quorate_client::tls::TlsError),
     #[error(transparent)]
@@ -110,7 +115,45 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&code)
 }
 
+/// Returns `Some` once the host at `address` reports that no process listens there. QUIC ignores such ICMP
+/// messages, and would wait for its timeout.
+async fn until_port_unreachable(address: &str) -> Option<()> {
+    let address: SocketAddr = address.parse().ok()?;
+    let any = if address.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
+    let socket = UdpSocket::bind(any).await.ok()?;
+    socket.connect(address).await.ok()?;
+    socket.send(&[0]).await.ok()?;
+    let error = socket.recv(&mut [0]).await.err()?;
+    (error.kind() == io::ErrorKind::ConnectionRefused).then_some(())
+}
+
 impl Joiner {
+    /// Asks a few members once, and returns the first thing that `find` finds in a response. Blocks for at most
+    /// [`PROBE_MAX`].
+    pub(crate) fn ask_running_members<T>(
+        &self,
+        find: fn(&Welcome) -> Option<T>,
+    ) -> Result<Option<T>, ServeError> {
+        let ask = async |address: &String| {
+            tokio::select! {
+                biased;
+                Some(()) = until_port_unreachable(address) => None,
+                response = self.request_join(&self.credentials, address) => find(&response.ok()?.1),
+            }
+        };
+        let members = self.seed_addresses.iter().take(PROBED_MEMBERS_MAX);
+        let runtime = Builder::new_current_thread().enable_all().build();
+        Ok(runtime.map_err(ServeError::Start)?.block_on(async {
+            let asked: FuturesUnordered<_> = members.map(ask).collect();
+            let mut found = asked.filter_map(std::future::ready);
+            timeout(PROBE_MAX, found.next()).await.ok()?
+        }))
+    }
+
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
     pub(crate) fn join_via_any_member(&self, member: bool) -> Result<Welcome, ServeError> {

@@ -165,6 +165,8 @@ struct NodeView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_low: Option<u64>,
     version: &'a str,
+    /// The storage engine, `fjall` or `rocksdb`; empty if the node has not responded.
+    engine: &'a str,
     uptime_seconds: u64,
     rebuilding: bool,
     draining: bool,
@@ -216,6 +218,7 @@ impl<'a> NodeView<'a> {
             disk_bytes: node.disk_bytes,
             disk_low: node.disk_low,
             version: node.version.as_deref().unwrap_or_default(),
+            engine: node.engine_name(),
             uptime_seconds: node.uptime_seconds,
             rebuilding: node.rebuilding,
             draining: node.draining,

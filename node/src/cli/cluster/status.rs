@@ -79,6 +79,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         Right("CORRUPT"),
         Right("BEHIND"),
         Right("UPTIME"),
+        Left("ENGINE"),
         Left("RELEASE"),
     ];
     let rows = nodes.iter().map(|node| {
@@ -103,6 +104,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
             own(node.corrupt.to_string()),
             own(node.behind_keys.to_string()),
             own(duration(node.uptime_seconds)),
+            own(node.engine_name().to_owned()),
             own(node.version.clone().unwrap_or_default()),
         ]
     });

@@ -13,7 +13,10 @@ use std::{
 };
 
 use quorate_ring::{MAIN_SITE, Member, SiteCounts};
-use quorate_server::{config::MemberConfig, dev::cut::Sides};
+use quorate_server::{
+    config::{EngineSetting, MemberConfig},
+    dev::cut::Sides,
+};
 use quorate_wire::ErrorCode;
 
 use super::{
@@ -64,6 +67,10 @@ fn delay_setting(delay: Option<Duration>) -> String {
     })
 }
 
+fn engine_setting(engine: Option<EngineSetting>) -> String {
+    engine.map_or_else(String::new, |engine| format!("engine = \"{}\"\n", engine.0))
+}
+
 fn origins_setting(origins: &[String]) -> String {
     if origins.is_empty() {
         return String::new();
@@ -95,6 +102,10 @@ impl DevShape {
             (
                 "--sites",
                 self.sites.is_some() && self.sites != site_counts(nodes),
+            ),
+            (
+                "--engine",
+                self.engine.is_some() && self.engine != first.engine,
             ),
             ("--delay", self.delay.is_some() && self.delay != first.delay),
             (
@@ -136,6 +147,7 @@ impl DevShape {
         Self {
             nodes: self.nodes.or_else(|| nodes.ok()),
             sites: self.sites.clone().or(sites),
+            engine: self.engine.or(first.engine),
             delay: self.delay.or(first.delay),
             base_port: Some(self.base_port.unwrap_or(quic)),
             base_http: Some(self.base_http.unwrap_or(http)),
@@ -313,7 +325,8 @@ impl DevDirectory {
                 shape.ports(number)?,
                 &shape.zone(number),
                 &format!(
-                    "{}{}{}redis_multi = \"{}\"\n",
+                    "{}{}{}{}redis_multi = \"{}\"\n",
+                    engine_setting(shape.engine),
                     site_setting(shape.site(number)),
                     delay_setting(shape.delay),
                     origins_setting(shape.http_origins.as_deref().unwrap_or_default()),
@@ -411,7 +424,8 @@ impl DevDirectory {
             .map(|node| format!("\"{}\"", node.quic))
             .collect();
         let join = format!(
-            "{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
+            "{}{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
+            engine_setting(first.engine),
             site_setting(site),
             delay_setting(first.delay),
             origins_setting(&first.http_origins),

@@ -16,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 use quorate_ring::MAIN_SITE;
-use quorate_server::view::text::parse_duration;
+use quorate_server::{config::EngineSetting, view::text::parse_duration};
 use quorate_wire::{ConditionKind, ErrorCode};
 
 use crate::cli::failure::Failure;
@@ -61,6 +61,8 @@ pub(super) struct DevNode {
     /// How long the node's packets take to other sites, if they are delayed.
     pub(super) delay: Option<Duration>,
     pub(super) zone: String,
+    /// The value of the setting `engine`, if there is one.
+    pub(super) engine: Option<EngineSetting>,
     /// The value of the setting `redis_multi`.
     pub(super) redis_multi: String,
     pub(super) http_origins: Vec<String>,
@@ -125,6 +127,9 @@ impl DevNode {
                 .transpose()
                 .map_err(|error| problem(&error))?,
             zone: field("zone")?.to_owned(),
+            engine: table
+                .get("engine")
+                .and_then(|name| name.clone().try_into().ok()),
             redis_multi: table
                 .get("redis_multi")
                 .and_then(toml::Value::as_str)

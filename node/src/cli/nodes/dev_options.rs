@@ -3,7 +3,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::SiteCounts;
-use quorate_server::view::text::{parse_duration, parse_origin};
+use quorate_server::{
+    config::{EngineSetting, build::missing_feature},
+    view::text::{parse_duration, parse_origin},
+};
 
 use crate::cli::examples::examples;
 
@@ -95,6 +98,9 @@ pub(crate) struct DevShape {
     /// How many zones the nodes are spread over: 1 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) zones: Option<u16>,
+    /// The storage engine: rocksdb if this binary includes it, and fjall otherwise.
+    #[arg(long, value_parser = parse_engine, value_name = "fjall|rocksdb")]
+    pub(crate) engine: Option<EngineSetting>,
     /// How to handle a Redis `MULTI` block with several keys: reject it, or run its commands in
     /// order but not atomically.
     #[arg(long, value_parser = ["refuse", "in-order"])]
@@ -102,6 +108,15 @@ pub(crate) struct DevShape {
     /// Origins that may access the nodes from a browser (CORS), such as `http://localhost:5173`.
     #[arg(long, value_name = "ORIGIN[,ORIGIN]", value_delimiter = ',', value_parser = parse_origin)]
     pub(crate) http_origins: Option<Vec<String>>,
+}
+
+/// Rejects a missing engine at once, before `--fresh` deletes anything.
+fn parse_engine(name: &str) -> Result<EngineSetting, String> {
+    let engine = EngineSetting::try_from(name.to_owned())?;
+    if !engine.0.is_built() {
+        return Err(missing_feature("this storage engine", name));
+    }
+    Ok(engine)
 }
 
 /// Parses the number of a node: `n2` or `2`.

@@ -88,7 +88,7 @@ impl ServeArgs {
         }
         match quorate_server::serve(&config, verbose) {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Cut) => Ok(0),
-            Err(error @ quorate_server::ServeError::MustRejoin) => {
+            Err(error) if error.needs_restart() => {
                 let message = format!("{error} (restarting failed: {})", restart());
                 Err(Failure::new(ErrorCode::Internal, message))
             }

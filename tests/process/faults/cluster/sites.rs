@@ -160,7 +160,8 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
 #[test]
 fn a_bucket_stays_in_the_sites_of_its_placement() {
     const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
-    let dev = start("--sites eu=3,us=2");
+    // The compression of RocksDB would hide the marker.
+    let dev = start("--sites eu=3,us=2 --engine fjall");
     dev.change_ring(&words("placement europe eu=3"));
     let bucket = dev
         .ok(&words("bucket create people --placement europe --feed 1h"))

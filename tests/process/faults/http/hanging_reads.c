@@ -13,3 +13,8 @@ ssize_t pread64(int file, void *buffer, size_t count, off64_t offset) {
     errno = EIO;
     return -1;
 }
+
+/* RocksDB calls it by this name. */
+ssize_t pread(int file, void *buffer, size_t count, off_t offset) {
+    return pread64(file, buffer, count, offset);
+}

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use quorate_harness::{Dev, http::HttpClient, wait_until};
+use quorate_harness::{Dev, http::HttpClient, on_each_engine, wait_until};
 
 /// More keys than the node has threads for reads.
 const KEYS: usize = 80;
@@ -78,10 +78,12 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
     assert_eq!(values, ["new", "old"]);
 }
 
+on_each_engine!(a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged);
 /// Recovery would replace a record that counts as damaged, and other replicas may have older copies.
-#[test]
-fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged() {
-    let dev = Dev::of(1);
+fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged(
+    engine: &str,
+) {
+    let dev = Dev::with_engine(1, engine);
     let http = HttpClient::of(&dev, 1);
     assert_eq!(http.put("/kv/default/k", b"the only copy", &[]).status, 200);
     restart_on_a_bad_disk(&dev);

@@ -20,12 +20,13 @@ export function nodes(view, ring) {
   document.body.classList.toggle("crowd", isCrowd(view));
   show(
     list,
-    nodes.map(({ name, address, site, zone, version, weight }) => [
+    nodes.map(({ name, address, site, zone, version, engine, weight }) => [
       name,
       address,
       site,
       zone,
       version,
+      engine,
       weight,
       view.colour(name),
     ]),
@@ -74,6 +75,7 @@ function card(node, view, ring) {
         `zone ${node.zone}`,
         node.weight === 1 ? null : `weight ${node.weight}`,
         node.version,
+        node.engine,
       ]
         .filter(Boolean)
         .flatMap((text) => [el("span", {}, text), " "]),

@@ -1,0 +1,57 @@
+//! The choice of the storage engine. `releases.rs` tests it during an upgrade.
+
+use std::fs;
+
+use quorate_harness::{DEFAULT_ENGINE, Dev, bash, words};
+
+/// Checks that n1 does not start, that the message contains `why`, and that no file changes.
+pub(super) fn check_refused(dev: &Dev, why: &str) {
+    let files = || {
+        let list = "find quorate-dev/node1 -printf '%p %s %T@\\n' | sort";
+        String::from_utf8(bash(dev.dir.path(), list).output().unwrap().stdout).unwrap()
+    };
+    let before = files();
+    assert!(before.contains("node.toml"), "{before}");
+    let serve = words("serve --config quorate-dev/node1/node.toml");
+    let error = dev.refused(2, "invalid_argument", &serve).json.to_string();
+    assert!(error.contains(why), "{error}");
+    assert_eq!(files(), before);
+}
+
+#[test]
+fn a_wrong_engine_stops_the_start_and_changes_nothing() {
+    let dev = Dev::of(1);
+    assert_eq!(dev.engine(1), DEFAULT_ENGINE);
+    dev.ok(&words("put default k v"));
+    dev.refused(
+        2,
+        "invalid_argument",
+        &words("dev --fresh --engine bitcask"),
+    );
+    dev.node("stop", 1);
+    dev.set(1, "engine", Some("bitcask"));
+    check_refused(&dev, "rocksdb");
+    let other = if DEFAULT_ENGINE == "fjall" {
+        "rocksdb"
+    } else {
+        "fjall"
+    };
+    dev.set(1, "engine", Some(other));
+    check_refused(&dev, other);
+    dev.set(1, "engine", None);
+
+    if !cfg!(feature = "rocksdb") {
+        dev.refused(
+            2,
+            "invalid_argument",
+            &words("dev --fresh --engine rocksdb"),
+        );
+        let format = dev.path("node1/data/FORMAT");
+        let ours = fs::read_to_string(&format).unwrap();
+        fs::write(&format, ours.replace('\n', " rocksdb\n")).unwrap();
+        check_refused(&dev, "--features rocksdb");
+        fs::write(&format, ours).unwrap();
+    }
+    dev.node("start", 1);
+    assert_eq!(dev.ok(&words("get default k")).values(), ["v"]);
+}
