@@ -1,7 +1,7 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate store N", then the engine unless it is fjall; checked before anything else is read
+//! DIR/FORMAT             "quorate store N", then the engine unless it is fjall; checked first
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files

@@ -12,6 +12,7 @@
 pub(crate) mod adapter;
 mod buckets;
 pub(crate) mod layout;
+pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 mod reader;
 pub(crate) mod statistics;
@@ -23,8 +24,8 @@ use bytes::Bytes;
 use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
 
 use self::{
-    adapter::{Halt, NotStarted, Started},
-    maintenance::MaintenanceThread,
+    lifecycle::{Maintain, MaintenanceThread, NotStarted, Started},
+    maintenance::Halt,
     writer::{SharedWriter, Writer},
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
@@ -123,7 +124,7 @@ impl DiskEngine {
             options,
             directory,
         };
-        let (engine, amnesia) = Self::begin(writer, reason.or(started.hole))?;
+        let (engine, amnesia) = Self::begin(writer, started.maintain, reason.or(started.hole))?;
         let opened = Opened {
             sequence: engine.writer.lock().sequence,
             amnesia,
@@ -143,12 +144,13 @@ impl DiskEngine {
     /// a loss of data, so that every start reports it until the node has dealt with it.
     fn begin(
         writer: Writer,
+        maintain: Maintain,
         loss: Option<String>,
     ) -> Result<(Self, Option<LostWrites>), OpenError> {
         let path = writer.directory.engine();
         let reader = writer.reader.clone();
         let writer = SharedWriter::new(writer);
-        let maintenance = MaintenanceThread::start(reader.adapter.clone(), writer.clone());
+        let maintenance = MaintenanceThread::start(maintain, writer.clone());
         let mut engine = Self {
             _maintenance: maintenance.map_err(|error| OpenError::io(&path, &error))?,
             reader,
@@ -233,8 +235,8 @@ impl Engine for DiskEngine {
     }
 }
 
-/// Opens the engine. If its files are corrupt, quarantines them and creates an empty engine. `was_used` is true
-/// if the files should hold a commit.
+/// Opens the engine. If its files are corrupt, quarantines them and creates an empty engine. `was_used` is
+/// true if the files should hold a commit.
 fn start(
     directory: &Directory,
     options: DiskOptions,

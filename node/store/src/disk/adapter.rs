@@ -1,21 +1,21 @@
 //! What the store needs of an engine: one ordered map of bytes, with atomic batches.
 
-use std::{any::Any, fmt, ops::Range, sync::Arc, time::Duration};
+use std::{any::Any, ops::Range, time::Duration};
 
 use bytes::Bytes;
 
-use super::{maintenance::MaintenanceQueue, statistics::Statistics, writer::SharedWriter};
-use crate::{
-    directory::OpenError,
-    engine::{CommitError, Persist, Trimmed},
+use super::{
+    maintenance::{Halt, MaintenanceQueue},
+    statistics::Statistics,
 };
+use crate::engine::Persist;
 
 /// An [engine key](super::layout) and its value.
 pub(crate) type Entry = (Bytes, Bytes);
 /// The entries of a range. The caller must stop at the first error.
 pub(crate) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, ReadError>> + 'a>;
 
-/// An open engine. Any thread may read; only the holder of the [`SharedWriter`] writes.
+/// An open engine. Any thread may read; only the holder of the store's writer writes.
 pub(crate) trait Adapter: Any + Send + Sync {
     /// Begins a read. A thread must not hold two views at once.
     fn view(&self) -> Box<dyn View + '_>;
@@ -45,9 +45,6 @@ pub(crate) trait Adapter: Any + Send + Sync {
     fn statistics(&self) -> Statistics;
 
     fn queue(&self) -> &MaintenanceQueue;
-
-    /// Serves the [queue](Self::queue) and reclaims space, until the queue says to stop.
-    fn maintain(&self, writer: &SharedWriter);
 
     /// Ends the engine's background work. No write follows.
     fn close(&self);
@@ -91,44 +88,6 @@ pub(crate) enum ReadError {
     /// The operating system reported an error, which may pass.
     #[error("{0}")]
     Io(String),
-}
-
-/// Why an engine did not write or sync.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Halt {
-    /// The engine refuses everything until the maintenance thread has repaired it. Nothing was written.
-    #[error("a compaction or a flush has failed")]
-    Poisoned,
-    #[error(transparent)]
-    Error(CommitError),
-}
-
-/// An engine that has just been opened.
-pub(crate) struct Started {
-    pub(crate) adapter: Arc<dyn Adapter>,
-    /// The number of its last commit.
-    pub(crate) sequence: u64,
-    /// The evidence, if commits before the last one are missing.
-    pub(crate) hole: Option<String>,
-    pub(crate) trimmed: Option<Trimmed>,
-}
-
-/// Why an engine did not open.
-pub(crate) enum NotStarted {
-    /// Its files must be set aside. `has_commits` is true if they are known to have held a commit.
-    Corrupt { reason: String, has_commits: bool },
-    /// Its files may be intact.
-    Error(OpenError),
-}
-
-impl NotStarted {
-    pub(crate) fn corrupt(reason: &(impl fmt::Display + ?Sized), has_commits: bool) -> Self {
-        let reason = reason.to_string();
-        Self::Corrupt {
-            reason,
-            has_commits,
-        }
-    }
 }
 
 /// Reads a commit number. An absent one is zero.

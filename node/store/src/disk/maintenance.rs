@@ -1,48 +1,26 @@
-//! The maintenance thread, and the requests that readers and the writer make of it. The adapter does the work.
+//! The requests that readers and the writer make of the maintenance thread, and the failure of the store.
 
 use std::{
-    fmt, io,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    thread::{self, JoinHandle},
+    fmt,
+    sync::{Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use quorate_core::effect::api::Compaction;
 
-use super::{
-    adapter::{Adapter, Halt},
-    writer::SharedWriter,
-};
 use crate::{engine::CommitError, options::MIB};
 
 /// How often the maintenance thread looks for work.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 
-/// The handle of the maintenance thread. Dropping it stops the thread, and closes the engine.
-pub(super) struct MaintenanceThread {
-    writer: SharedWriter,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl MaintenanceThread {
-    pub(super) fn start(adapter: Arc<dyn Adapter>, writer: SharedWriter) -> io::Result<Self> {
-        let shared = writer.clone();
-        let thread = thread::Builder::new().name("maintenance".to_owned());
-        let thread = Some(thread.spawn(move || adapter.maintain(&shared))?);
-        Ok(Self { writer, thread })
-    }
-}
-
-impl Drop for MaintenanceThread {
-    fn drop(&mut self) {
-        // The lock keeps a repair from being cut in two.
-        let writer = self.writer.lock();
-        writer.reader.queue().change(|state| state.stop = true);
-        writer.reader.adapter.close();
-        drop(writer);
-        // Ignore a panic of the thread: the panic hook has already reported it.
-        let _ = self.thread.take().map(JoinHandle::join);
-    }
+/// Why an engine did not write or sync.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Halt {
+    /// The engine refuses everything until the maintenance thread has repaired it. Nothing was written.
+    #[error("a compaction or a flush has failed")]
+    Poisoned,
+    #[error(transparent)]
+    Error(CommitError),
 }
 
 /// A compaction is worth its cost if it frees `least` bytes, and 1/`parts` of the bytes that it reads.

@@ -16,8 +16,9 @@ use quorate_core::storage::{
 };
 
 use super::{
-    adapter::{Batch, Halt},
+    adapter::Batch,
     layout::{SEQUENCE_KEY, engine_key},
+    maintenance::Halt,
     reader::DiskReader,
 };
 use crate::{

@@ -14,15 +14,18 @@ use std::{
     io::Write as _,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    thread,
 };
 
+use bytes::Bytes;
+use fjall::Keyspace;
 use quorate_core::storage::{DATA_LOSS_KEY, Table, Write};
 use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
 use super::{journal::Keys, *};
-use crate::{DiskEngine, Engine as _, Opened, disk::layout::engine_key};
+use crate::{CommitError, DiskEngine, Engine as _, Opened, Persist, disk::layout::engine_key};
 
 type Acknowledged = BTreeMap<u32, u32>;
 

@@ -15,7 +15,7 @@ use std::{
 
 use quorate_core::effect::api::Compaction;
 
-use super::{Fjall, database, repair::repair, space::Space};
+use super::{adapter::Fjall, database, repair::repair, space::Space};
 use crate::{
     disk::{
         adapter::Adapter as _,

@@ -9,10 +9,12 @@ use std::{
     ops::Range,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
+    thread,
     time::{Duration, Instant},
 };
 
-use fjall::AbstractTree as _;
+use bytes::Bytes;
+use fjall::{AbstractTree as _, Keyspace};
 use quorate_core::storage::{
     BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
 };
@@ -21,7 +23,7 @@ use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Bounds, DiskEngine, Durability, Engine as _, Worker};
+use crate::{Bounds, DiskEngine, Durability, Engine as _, Persist, Worker};
 
 const KEYS: u64 = 600;
 const VALUE_BYTES: usize = 10_000;

@@ -23,7 +23,7 @@ use quorate_core::storage::{
 };
 
 use super::{
-    Fjall,
+    adapter::Fjall,
     database::{WORKERS, is_damage},
     draft::Draft,
 };

@@ -23,7 +23,7 @@ use std::{
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
-use super::{Fjall, database::WORKERS, draft::Draft};
+use super::{adapter::Fjall, database::WORKERS, draft::Draft};
 use crate::{disk::writer::SharedWriter, options::MIB};
 
 /// How many milliseconds the maintenance thread waits for reads that may still need replaced values.

@@ -1,8 +1,8 @@
 //! Derives all of RocksDB's options from the settings that the engines share.
 //!
 //! Compaction is leveled, in one column family, so the WAL is never larger than the memtables. Values are not
-//! kept in blob files: those compress each value alone, turn scans into random reads, and are reclaimed by age
-//! instead of by key range.
+//! kept in blob files: those compress each value alone, turn scans into random reads, and are reclaimed by
+//! age instead of by key range.
 
 use std::{num::NonZero, thread};
 
@@ -19,10 +19,12 @@ const BLOCK_BYTES: u64 = 16 << 10;
 const MARKERS_MAX: usize = 8_192;
 
 pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
-    // These options have no setter. Preallocated files would use up the disk reserve. With a verified chain of
-    // WALs, a power cut leaves a prefix of the commits.
+    // These options have no setter. Preallocated files would use up the disk reserve. With a verified
+    // chain of WALs, a power cut leaves a prefix of the commits. Every commit is in the WAL, so closing
+    // needs no flush.
     let mut options = Options::default().get_options_from_string(format!(
         "merge_operator=UInt64AddOperator;allow_fallocate=false;track_and_verify_wals=true;\
+         avoid_flush_during_shutdown=true;\
          memtable_op_scan_flush_trigger={MARKERS_MAX};delayed_write_rate={}",
         128 * MIB
     ))?;
@@ -51,8 +53,8 @@ pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     Ok(options)
 }
 
-/// Charges blocks, indexes, filters and three memtables to one cache. The budget of the fourth memtable is left
-/// for open files and the buffers of compactions.
+/// Charges blocks, indexes, filters and three memtables to one cache. The budget of the fourth memtable is
+/// left for open files and the buffers of compactions.
 fn limit_memory(options: &mut Options, store: DiskOptions) {
     let memtables = 3 * store.memtable_bytes_max.max(MIB);
     let mut cache = LruCacheOptions::default();

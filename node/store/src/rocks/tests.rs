@@ -1,24 +1,36 @@
 //! Tests of RocksDB with real files: corruption, reclaiming space, stalls and limits.
 //!
-//! After corruption, every acknowledged value must be read back unchanged, or be unreadable, or the store must
-//! report a loss. Closing the store does not flush its memtable, so the files are as after `kill -9`.
+//! After corruption, every acknowledged value must be read back unchanged, or be unreadable, or the store
+//! must report a loss. Closing the store does not flush its memtable, so the files are as after `kill -9`.
 #![expect(
     clippy::disallowed_methods,
     reason = "tests that corrupt real files, and wait for threads"
 )]
 
-use std::{any::Any, fs, path::Path, time::Instant};
+use std::{
+    any::Any,
+    fs,
+    ops::Range,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
 
+use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{BucketId, DATA_LOSS_KEY, RecordKey, Table, Write},
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
+use rocksdb::ReadOptions;
 use tempfile::TempDir;
 
-use super::*;
-use crate::{Bounds, DiskEngine, Engine as _, EngineKind, Opened};
+use super::{adapter::BAD_SECTOR_WAIT, *};
+use crate::{
+    Bounds, CommitError, DiskEngine, Engine as _, EngineKind, Opened, Persist,
+    disk::adapter::Adapter as _, options::MIB,
+};
 
 /// The keys of a [`populated`] store.
 const KEYS: u64 = 200;
@@ -97,6 +109,10 @@ fn populated() -> TempDir {
         }
         put(&mut engine, first..first + 10);
     }
+    // This writes without the WAL, after which RocksDB would by default flush when it closes.
+    adapter(&engine).check_background().unwrap();
+    drop(engine);
+    assert!(bytes_of(&dir, ".log") > 50_000);
     dir
 }
 
@@ -169,7 +185,8 @@ fn compact(engine: &DiskEngine) -> Option<String> {
     engine.reader.compaction().failure
 }
 
-/// Checks a [`populated`] store after corruption, and that it works again once the node has dealt with the loss.
+/// Checks a [`populated`] store after corruption, and that it works again once the node has dealt with the
+/// loss.
 fn check(dir: &TempDir, what: &str) -> Opened {
     let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(what);
     let mut is_lost = opened.amnesia.is_some();
@@ -226,7 +243,7 @@ fn no_corrupt_or_missing_file_loses_anything_silently() {
                 1 | 4 => edit(file, |bytes| bytes[at] ^= 4),
                 2 | 5 => edit(file, |bytes| bytes.truncate(at)),
                 _ => edit(file, |bytes| {
-                    bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0)
+                    bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0);
                 }),
             }
             check(&dir, &format!("{}, round {round} at {at}", file.display()));
@@ -241,7 +258,7 @@ fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
     for cut in (1..bytes_of(&original, "MANIFEST")).step_by(40) {
         let dir = copy(&original);
         edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
-            bytes.truncate(usize::try_from(cut).unwrap())
+            bytes.truncate(usize::try_from(cut).unwrap());
         });
         let loss = check(&dir, &format!("cut at {cut}")).amnesia;
         holes += usize::from(loss.is_some_and(|loss| loss.reason.contains("of its 21 commits")));
@@ -261,7 +278,7 @@ fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
         engine.commit(&[write], persist).unwrap();
         drop(engine);
         edit(&files(&dir, ".log").pop().unwrap(), |bytes| {
-            bytes.truncate(bytes.len() - 1)
+            bytes.truncate(bytes.len() - 1);
         });
         let opened = check(&dir, "a torn batch");
         assert_eq!(

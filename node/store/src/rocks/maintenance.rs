@@ -1,134 +1,23 @@
-//! Asks RocksDB to compact the key ranges in which deletes have left much garbage.
-//!
-//! RocksDB compacts a level when it grows. A client's delete replaces a large record by a tiny tombstone
-//! record, so no level grows, and the space would stay in use on an idle store. The writer therefore samples
-//! how much its deletes and tiny values free. A restart forgets that estimate; the space then comes back
-//! with ordinary compactions, at the latest after RocksDB's 30 days.
+//! The maintenance thread on RocksDB: it notices background errors, and compacts ranges with much garbage.
 
-use std::{collections::BTreeMap, error::Error, mem};
+use std::{error::Error, mem};
 
 use quorate_core::effect::api::Compaction;
-use rand::Rng as _;
-use rand_pcg::Pcg64Mcg;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-use super::{Rocks, settings::memtable_bytes};
+use super::{adapter::Rocks, garbage::Span, settings::memtable_bytes};
 use crate::disk::{
-    adapter::{Adapter as _, Batch},
-    layout::store_key,
+    adapter::Adapter as _,
     maintenance::{TICK, Threshold},
     writer::SharedWriter,
 };
 
-/// A larger value is not a tombstone. Such values make levels grow.
-const TINY_BYTES: usize = 512;
-/// So many changes after each look are measured exactly, because a few deletes may free large values.
-const EXACT_CHANGES: u64 = 512;
-/// Of further changes, one in so many is measured.
-const SAMPLE_STEP: u64 = 64;
 /// The ticks between two looks at the garbage.
 const TICKS_PER_LOOK: u64 = 20;
 /// RocksDB checks every five seconds whether a full disk has room again. It gets twice that time.
 const RESUME_TICKS: u64 = 40;
 /// A compaction proceeds in slices of at least this many SSTables, and reports its progress in between.
 const SLICE_TABLES: usize = 64;
-
-/// An estimate of the bytes that compactions would free.
-pub(super) struct Garbage {
-    /// By the key prefix of a table or bucket.
-    by_prefix: BTreeMap<Vec<u8>, Span>,
-    /// The deletes and tiny values since the last look.
-    changes: u64,
-    /// The bytes of all batches since the last look.
-    written: u64,
-    random: Pcg64Mcg,
-}
-
-/// The keys from `first` to `last`, with the uncompressed bytes of their garbage. Dropping a bucket deletes keys
-/// in order, and the span spares compacting those that it has not reached.
-#[derive(Clone)]
-struct Span {
-    first: Vec<u8>,
-    last: Vec<u8>,
-    dead: u64,
-}
-
-impl Span {
-    fn everything(dead: u64) -> Self {
-        Self {
-            first: Vec::new(),
-            last: vec![u8::MAX],
-            dead,
-        }
-    }
-
-    fn contains(&self, key: &[u8]) -> bool {
-        (&self.first[..]..=&self.last[..]).contains(&key)
-    }
-}
-
-impl Default for Garbage {
-    fn default() -> Self {
-        Self {
-            by_prefix: BTreeMap::new(),
-            changes: 0,
-            written: 0,
-            random: Pcg64Mcg::new(1),
-        }
-    }
-}
-
-impl Garbage {
-    /// Estimates the bytes that a batch is about to free, by key.
-    pub(super) fn sample<'a>(&mut self, db: &DB, batch: &'a Batch<'_>) -> Vec<(&'a [u8], u64)> {
-        let mut freed = Vec::new();
-        for (key, value) in &batch.changes {
-            if value.is_some_and(|value| value.len() > TINY_BYTES) {
-                continue;
-            }
-            self.changes += 1;
-            let step = if self.changes <= EXACT_CHANGES {
-                1
-            } else {
-                SAMPLE_STEP
-            };
-            // An error only makes the estimate too low.
-            if self.random.next_u64().is_multiple_of(step)
-                && let Ok(Some(old)) = db.get_pinned(key)
-            {
-                let bytes = value.map_or(key.len() + old.len(), |new| {
-                    old.len().saturating_sub(new.len())
-                });
-                freed.push((&key[..], bytes as u64 * step));
-            }
-        }
-        freed.retain(|(_, bytes)| *bytes > 0);
-        freed
-    }
-
-    /// Counts a batch of `written` bytes that has been applied.
-    pub(super) fn add(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
-        self.written += written as u64;
-        for (key, bytes) in freed {
-            self.note(key, bytes);
-        }
-    }
-
-    fn note(&mut self, key: &[u8], dead: u64) {
-        let prefix = key[..key.len() - store_key(key).len()].to_vec();
-        let span = self.by_prefix.entry(prefix).or_insert_with(|| Span {
-            first: key.to_vec(),
-            last: key.to_vec(),
-            dead: 0,
-        });
-        span.dead += dead;
-        if *key < *span.first {
-            key.clone_into(&mut span.first);
-        } else if *key > *span.last {
-            key.clone_into(&mut span.last);
-        }
-    }
-}
 
 /// Maintains the engine until it closes.
 pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {

@@ -1,0 +1,69 @@
+//! The result of opening an engine, and the thread that maintains the engine until it closes.
+
+use std::{
+    fmt, io,
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
+
+use super::{adapter::Adapter, writer::SharedWriter};
+use crate::{directory::OpenError, engine::Trimmed};
+
+/// Serves an engine's [queue](Adapter::queue) and reclaims space, until the queue says to stop.
+pub(crate) type Maintain = Box<dyn FnOnce(&SharedWriter) + Send>;
+
+/// An engine that has just been opened.
+pub(crate) struct Started {
+    pub(crate) adapter: Arc<dyn Adapter>,
+    pub(crate) maintain: Maintain,
+    /// The number of its last commit.
+    pub(crate) sequence: u64,
+    /// The evidence, if commits before the last one are missing.
+    pub(crate) hole: Option<String>,
+    pub(crate) trimmed: Option<Trimmed>,
+}
+
+/// Why an engine did not open.
+pub(crate) enum NotStarted {
+    /// Its files must be set aside. `has_commits` is true if they are known to have held a commit.
+    Corrupt { reason: String, has_commits: bool },
+    /// Its files may be intact.
+    Error(OpenError),
+}
+
+impl NotStarted {
+    pub(crate) fn corrupt(reason: &(impl fmt::Display + ?Sized), has_commits: bool) -> Self {
+        let reason = reason.to_string();
+        Self::Corrupt {
+            reason,
+            has_commits,
+        }
+    }
+}
+
+/// The handle of the maintenance thread. Dropping it stops the thread, and closes the engine.
+pub(super) struct MaintenanceThread {
+    writer: SharedWriter,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl MaintenanceThread {
+    pub(super) fn start(maintain: Maintain, writer: SharedWriter) -> io::Result<Self> {
+        let shared = writer.clone();
+        let thread = thread::Builder::new().name("maintenance".to_owned());
+        let thread = Some(thread.spawn(move || maintain(&shared))?);
+        Ok(Self { writer, thread })
+    }
+}
+
+impl Drop for MaintenanceThread {
+    fn drop(&mut self) {
+        // The lock keeps a repair from being cut in two.
+        let writer = self.writer.lock();
+        writer.reader.queue().change(|state| state.stop = true);
+        writer.reader.adapter.close();
+        drop(writer);
+        // Ignore a panic of the thread: the panic hook has already reported it.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}

@@ -1,0 +1,350 @@
+//! Reads and writes fjall's database, paces commits, and reopens the database for the maintenance thread.
+
+use std::{
+    io, iter, mem,
+    ops::Range,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
+
+use super::{
+    database::{self, is_damage},
+    markers,
+};
+use crate::{
+    disk::{
+        adapter::{Adapter, Batch, Entries, ReadError, View},
+        maintenance::{Halt, MaintenanceQueue},
+        statistics::{Stalls, Statistics},
+        writer::Writer,
+    },
+    engine::{self, CommitError, Persist},
+    options::DiskOptions,
+};
+
+/// How often the writer checks whether a memtable has been written to disk.
+const FLUSH_POLL: Duration = Duration::from_millis(1);
+
+/// Commits slow down when level 0 has more runs than this.
+const RUNS_UNHURRIED: usize = 16;
+/// Commits wait while level 0 has this many runs. At 30, fjall would wait by itself, and possibly for ever:
+/// only a flush starts its compactions.
+const RUNS_MAX: usize = 27;
+/// The delay for each byte, times the square of the runs above `RUNS_UNHURRIED`.
+const DELAY_NANOS: usize = 2;
+const DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// A fjall database, which the maintenance thread may close and reopen.
+pub(super) struct Fjall {
+    /// The handles for writes. None after closing, or if reopening has failed.
+    open: Mutex<Option<(Database, Keyspace)>>,
+    /// The handle for reads. Every read holds this lock until it ends.
+    readable: RwLock<Option<Keyspace>>,
+    reads: Mutex<OpenReads>,
+    /// The number of the last commit that the database holds.
+    pub(super) journaled: AtomicU64,
+    /// True if commits were already missing from the journals at startup. That loss has been reported.
+    pub(super) had_hole: bool,
+    path: PathBuf,
+    pub(super) options: DiskOptions,
+    pub(super) queue: MaintenanceQueue,
+    stalls: Stalls,
+}
+
+/// The reads in progress, in batches by their start. Each read holds a reference to its batch.
+#[derive(Default)]
+struct OpenReads {
+    current: Arc<()>,
+    earlier: Vec<Weak<()>>,
+}
+
+/// One read in progress.
+struct Read<'a> {
+    keyspace: RwLockReadGuard<'a, Option<Keyspace>>,
+    _batch: Arc<()>,
+}
+
+impl Fjall {
+    pub(super) fn new(handles: (Database, Keyspace), path: PathBuf, options: DiskOptions) -> Self {
+        Self {
+            readable: RwLock::new(Some(handles.1.clone())),
+            open: Mutex::new(Some(handles)),
+            reads: Mutex::default(),
+            journaled: AtomicU64::default(),
+            had_hole: false,
+            path,
+            options,
+            queue: MaintenanceQueue::default(),
+            stalls: Stalls::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
+    pub(super) fn handles(&self) -> Result<(Database, Keyspace), Halt> {
+        let closed = || Halt::Error(CommitError::Failed("the store is closed".to_owned()));
+        self.lock().clone().ok_or_else(closed)
+    }
+
+    fn begin_read(&self) -> Read<'_> {
+        let batch = self.reads().current.clone();
+        Read {
+            keyspace: self.readable.read().unwrap_or_else(PoisonError::into_inner),
+            _batch: batch,
+        }
+    }
+
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Keyspace) -> T) -> Result<T, ReadError> {
+        self.begin_read().keyspace().map(read)
+    }
+
+    /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
+    pub(super) fn present_reads(&self) -> impl Fn() -> bool + use<> {
+        let mut reads = self.reads();
+        let batch = Arc::downgrade(&mem::take(&mut reads.current));
+        reads.earlier.push(batch);
+        reads.earlier.retain(|batch| batch.strong_count() > 0);
+        let present = reads.earlier.clone();
+        move || present.iter().all(|batch| batch.strong_count() == 0)
+    }
+
+    fn reads(&self) -> MutexGuard<'_, OpenReads> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// True if a compaction or a flush has failed.
+    pub(super) fn is_poisoned(&self) -> bool {
+        self.handles()
+            .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
+    }
+
+    /// Closes the database, calls `change` while nobody uses its files, and opens it with this many
+    /// threads. Reads wait meanwhile. The caller holds the writer, and no handle of the database or its
+    /// tables.
+    pub(super) fn reopen(
+        &self,
+        _writer: &Writer,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), Halt> {
+        self.queue.check()?;
+        // A closed store stays closed.
+        self.handles()?;
+        self.try_reopen(workers, change)
+            .map_err(|error| self.queue.fail("reopening", &error))
+    }
+
+    fn try_reopen(
+        &self,
+        workers: usize,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        // Closing the database waits for running compactions. Reads continue meanwhile.
+        self.close();
+        // Check the journals first: fjall would silently drop everything after damage in one. Fail
+        // instead, so that the next start reports the loss.
+        let audit = database::audit_journals(&self.path)?;
+        let journaled = self.journaled.load(Ordering::Relaxed);
+        let is_short = audit.last.is_some_and(|last| last != journaled);
+        if is_short || audit.tail.is_some() || (audit.hole.is_some() && !self.had_hole) {
+            return Err(io::Error::other("a journal is corrupt"));
+        }
+        let mut readable = self
+            .readable
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        *readable = None;
+        change()?;
+        let opened = database::open(&self.path, self.options, workers);
+        let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
+        let (db, keyspace) = opened.map_err(io::Error::other)?;
+        *readable = Some(keyspace.clone());
+        *self.lock() = Some((db, keyspace));
+        Ok(())
+    }
+
+    /// Compacts until level 0 has room for another run.
+    fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), Halt> {
+        while keyspace.tree.l0_run_count() >= RUNS_MAX {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
+                Ok(()) => thread::sleep(FLUSH_POLL),
+                Err(error) if is_damage(&error) => {
+                    self.queue.state().suspect.get_or_insert_default();
+                    return Err(Halt::Poisoned);
+                }
+                Err(error) => return Err(self.queue.fail("a compaction", &error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn await_flush(&self, keyspace: &Keyspace) -> Result<(), Halt> {
+        while keyspace.sealed_memtable_count() > 0 {
+            if self.is_poisoned() {
+                return Err(Halt::Poisoned);
+            }
+            thread::sleep(FLUSH_POLL);
+        }
+        Ok(())
+    }
+
+    fn halt(&self, what: &str, error: &fjall::Error) -> Halt {
+        if matches!(error, fjall::Error::Poisoned) {
+            return Halt::Poisoned;
+        }
+        self.queue.fail(what, error)
+    }
+}
+
+impl Adapter for Fjall {
+    fn view(&self) -> Box<dyn View + '_> {
+        Box::new(self.begin_read())
+    }
+
+    fn report_failed_read(&self, key: &[u8], _: &ReadError, _: Duration) {
+        self.queue
+            .change(|state| state.suspect = Some(key.to_vec()));
+    }
+
+    fn throttle(&self, bytes: usize) -> Result<(), Halt> {
+        let (db, keyspace) = self.handles()?;
+        // Many short delays spare clients one long stop.
+        let excess = keyspace.tree.l0_run_count().saturating_sub(RUNS_UNHURRIED);
+        if excess > 0 {
+            let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
+            self.stalls.during(|| {
+                thread::sleep(Duration::from_nanos(nanos as u64).min(DELAY_MAX));
+                self.drain_level_0(&db, &keyspace)
+            })?;
+        }
+        if keyspace.tree.active_memtable().size() < self.options.memtable_bytes_max {
+            return Ok(());
+        }
+        // Wait for the previous memtable, so that memtables do not pile up in memory.
+        if keyspace.sealed_memtable_count() > 0 {
+            self.stalls.during(|| self.await_flush(&keyspace))?;
+        }
+        let replaced = keyspace.rotate_memtable().map(drop);
+        replaced.map_err(|error| self.halt("replacing a memtable", &error))
+    }
+
+    fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
+        let (db, keyspace) = self.handles()?;
+        let mode = match persist {
+            Persist::Now => PersistMode::SyncData,
+            Persist::Later => PersistMode::Buffer,
+        };
+        let mut native =
+            fjall::OwnedWriteBatch::with_capacity(db, batch.changes.len()).durability(Some(mode));
+        for (key, value) in &batch.changes {
+            match value {
+                Some(value) => native.insert(&keyspace, &key[..], *value),
+                None => native.remove(&keyspace, &key[..]),
+            }
+        }
+        native
+            .commit()
+            .map_err(|error| self.halt("commit", &error))?;
+        self.journaled.store(batch.sequence, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), Halt> {
+        let synced = self.handles()?.0.persist(PersistMode::SyncData);
+        synced.map_err(|error| self.halt("sync", &error))
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        // Leave out the journals, because their files are preallocated and mostly unused.
+        let bytes = |space: &Keyspace| space.disk_space() + space.tree.active_memtable().size();
+        self.read(bytes).unwrap_or(0)
+    }
+
+    fn statistics(&self) -> Statistics {
+        let mut statistics = self.stalls.statistics();
+        if let Some((db, keyspace)) = &*self.lock() {
+            let tree = &keyspace.tree;
+            statistics.tables_by_level = (0..)
+                .map_while(|level| tree.level_table_count(level))
+                .collect();
+            statistics.memory_bytes = db.write_buffer_size() + tree.tree_config().cache.size();
+        }
+        statistics
+    }
+
+    fn queue(&self) -> &MaintenanceQueue {
+        &self.queue
+    }
+
+    fn close(&self) {
+        // Release the lock before the wait for compactions.
+        let handles = self.lock().take();
+        drop(handles);
+    }
+}
+
+impl Read<'_> {
+    fn keyspace(&self) -> Result<&Keyspace, ReadError> {
+        let closed = || ReadError::Corrupt("the store could not be reopened".to_owned());
+        self.keyspace.as_ref().ok_or_else(closed)
+    }
+}
+
+impl View for Read<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        let value = self.keyspace()?.get(key)?;
+        Ok(value.as_deref().map(Bytes::copy_from_slice))
+    }
+
+    fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_> {
+        let copy = |entry: fjall::Guard| {
+            let (key, value) = entry.into_inner()?;
+            Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+        };
+        match self.keyspace() {
+            Ok(keyspace) => Box::new(engine::in_order(keyspace.range(range), reverse).map(copy)),
+            Err(error) => Box::new(iter::once(Err(error))),
+        }
+    }
+
+    fn horizon(
+        &self,
+        range: &Range<Vec<u8>>,
+        reverse: bool,
+        entries: usize,
+        markers_max: usize,
+    ) -> Option<Bytes> {
+        let key = markers::horizon(
+            self.keyspace.as_ref()?,
+            range,
+            reverse,
+            entries,
+            markers_max,
+        )?;
+        Some(Bytes::copy_from_slice(&key))
+    }
+}
+
+impl From<fjall::Error> for ReadError {
+    fn from(error: fjall::Error) -> Self {
+        if is_damage(&error) {
+            Self::Corrupt(error.to_string())
+        } else {
+            Self::Io(error.to_string())
+        }
+    }
+}
