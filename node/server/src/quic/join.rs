@@ -3,7 +3,7 @@
 //! Each request has its own connection, and uses the first stream after the hello. The asked node
 //! decides whether the new node may join; on the new node, `boot` handles the answer.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -19,7 +19,6 @@ use quorate_core::{
 use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use tokio::{
-    net::UdpSocket,
     runtime::Builder,
     time::{Instant, sleep, timeout},
 };
@@ -61,7 +60,7 @@ pub(crate) struct Joiner {
 #[derive(Debug, thiserror::Error)]
 enum AskError {
     #[error(transparent)]
-    Start(#[from] io::Error),
+    Start(#[from] std::io::Error),
     #[error(transparent)]
     Tls(#[from] quorate_client::tls::TlsError),
     #[error(transparent)]
@@ -115,35 +114,16 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&code)
 }
 
-/// Returns `Some` once the host at `address` reports that no process listens there. QUIC ignores such ICMP
-/// messages, and would wait for its timeout.
-async fn until_port_unreachable(address: &str) -> Option<()> {
-    let address: SocketAddr = address.parse().ok()?;
-    let any = if address.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    };
-    let socket = UdpSocket::bind(any).await.ok()?;
-    socket.connect(address).await.ok()?;
-    socket.send(&[0]).await.ok()?;
-    let error = socket.recv(&mut [0]).await.err()?;
-    (error.kind() == io::ErrorKind::ConnectionRefused).then_some(())
-}
-
 impl Joiner {
-    /// Asks a few members once, and returns the first thing that `find` finds in a response. Blocks for at most
-    /// [`PROBE_MAX`].
+    /// Asks a few members once, and returns the first thing that `find` finds in a response. Blocks for
+    /// at most [`PROBE_MAX`].
     pub(crate) fn ask_running_members<T>(
         &self,
         find: fn(&Welcome) -> Option<T>,
     ) -> Result<Option<T>, ServeError> {
         let ask = async |address: &String| {
-            tokio::select! {
-                biased;
-                Some(()) = until_port_unreachable(address) => None,
-                response = self.request_join(&self.credentials, address) => find(&response.ok()?.1),
-            }
+            let response = self.request_join(&self.credentials, address).await;
+            find(&response.ok()?.1)
         };
         let members = self.seed_addresses.iter().take(PROBED_MEMBERS_MAX);
         let runtime = Builder::new_current_thread().enable_all().build();

@@ -242,6 +242,7 @@ fn a_full_file_system_takes_deletes_and_recovers_without_a_restart(engine: &str)
     let dev = Dev::with_engine(1, engine);
     dev.ok(&words("put default kept v"));
     dev.ok(&words("put default deleted v"));
+    dev.ok(&words("put default other v"));
     dev.node("stop", 1);
     dev.set(1, "disk_free_min", Some("520MiB"));
     dev.set(1, "data_dir", Some("small/data"));
@@ -260,12 +261,13 @@ fn a_full_file_system_takes_deletes_and_recovers_without_a_restart(engine: &str)
     wait_until("a put is refused for lack of space", || {
         dev.run(&words("put default new v")).json["error"]["limit"] == "disk_full"
     });
-    dev.ok(&words("delete default deleted --blind"));
+    dev.ok(&words("delete default deleted"));
     // fjall stops at a write that really fails.
     if engine == "rocksdb" {
         io::copy(&mut io::repeat(1), &mut ballast).unwrap_err();
+        // The last page of the log has room for a few more records.
         wait_until("even a delete is refused", || {
-            dev.run(&words("delete default deleted --blind")).exit != 0
+            dev.run(&words("delete default other --blind")).exit != 0
         });
         assert_eq!(dev.ok(&words("get default kept")).values(), ["v"]);
     }
