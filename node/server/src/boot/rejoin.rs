@@ -21,7 +21,7 @@ use quorate_core::{
     },
 };
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring};
-use quorate_store::{Engine as _, FjallEngine, Persist};
+use quorate_store::{DiskEngine, Engine as _, Persist};
 use quorate_wire::QuarantineReason;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -86,7 +86,7 @@ pub(super) fn founding(dir: &Path, at_ms: Option<u64>) -> Result<Founding, Serve
 /// one, or fails. Changes no data unless a member of the original cluster responds.
 pub(super) fn settle_claim(
     config: &NodeConfig,
-    engine: &mut FjallEngine,
+    engine: &mut DiskEngine,
     joiner: &Joiner,
     now_ms: u64,
 ) -> Result<(), ServeError> {
@@ -180,12 +180,7 @@ fn save(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.
-fn clear(
-    dir: &Path,
-    engine: &mut FjallEngine,
-    table: Table,
-    now_ms: u64,
-) -> Result<(), ServeError> {
+fn clear(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Result<(), ServeError> {
     let mut bounds = Bounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
     loop {
         let page = engine.scan(table, &bounds);

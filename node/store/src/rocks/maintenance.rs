@@ -1,0 +1,143 @@
+//! The maintenance thread on RocksDB: it notices background errors, and compacts ranges with much garbage.
+
+use std::{error::Error, mem};
+
+use quorate_core::effect::api::Compaction;
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
+
+use super::{adapter::Rocks, garbage::Span, settings::memtable_bytes};
+use crate::disk::{
+    adapter::Adapter as _,
+    maintenance::{TICK, Threshold},
+    writer::SharedWriter,
+};
+
+/// The ticks between two looks at the garbage.
+const TICKS_PER_LOOK: u64 = 20;
+/// RocksDB checks every five seconds whether a full disk has room again. It gets twice that time.
+const RESUME_TICKS: u64 = 40;
+/// A compaction proceeds in slices of at least this many SSTables, and reports its progress in between.
+const SLICE_TABLES: usize = 64;
+
+/// Maintains the engine until it closes.
+pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
+    let mut stuck_ticks = 0;
+    for tick in 1..u64::MAX {
+        rocks.queue.sleep(TICK);
+        // Nothing can be repaired while the database is open.
+        rocks.queue.change(|state| state.is_awaited = false);
+        let state = rocks.queue.state();
+        if state.stop {
+            return;
+        }
+        let wish = Some(state.wished).filter(|wish| *wish > state.compaction.fulfilled);
+        drop(state);
+        let is_writable = rocks.check_background().is_ok();
+        let has_room = |free| free >= 4 * memtable_bytes(rocks.options);
+        let is_stuck = !is_writable
+            && rocks.queue.check().is_ok()
+            && fs4::available_space(&rocks.dir).is_ok_and(has_room);
+        stuck_ticks = if is_stuck { stuck_ticks + 1 } else { 0 };
+        if stuck_ticks == RESUME_TICKS {
+            stuck_ticks = 0;
+            rocks.reopen(writer);
+        } else if let Some(fulfilled) = wish {
+            let failure = reclaim(rocks, Span::everything(0))
+                .err()
+                .map(|error| error.to_string());
+            rocks.queue.state().compaction = Compaction {
+                fulfilled,
+                percent: 0,
+                failure,
+            };
+        } else if is_writable
+            && tick.is_multiple_of(TICKS_PER_LOOK)
+            && let Some(span) = choose(rocks)
+        {
+            match reclaim(rocks, span) {
+                Err(error) if !rocks.queue.state().stop => {
+                    tracing::warn!(%error, "the store cannot reclaim disk space");
+                }
+                Ok(()) | Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Returns the span that is most worth compacting, if any is.
+fn choose(rocks: &Rocks) -> Option<Span> {
+    let mut garbage = rocks.garbage();
+    garbage.changes = 0;
+    let is_busy = mem::take(&mut garbage.written) >= rocks.options.memtable_bytes_max;
+    let mut candidates: Vec<Span> = garbage.by_prefix.values().cloned().collect();
+    drop(garbage);
+    candidates.sort_by_key(|span| std::cmp::Reverse(span.dead));
+    // Many small buckets may be worth it only together.
+    candidates.push(Span::everything(
+        candidates.iter().map(|span| span.dead).sum(),
+    ));
+    let is_low = fs4::available_space(&rocks.dir)
+        .is_ok_and(|free| free < rocks.options.disk_low_bytes + rocks.compaction_room());
+    let Threshold { least, parts } = Threshold::new(is_low, is_busy);
+    let db = rocks.db().ok()?;
+    let cost = |span: &Span| {
+        let sizes = db.get_approximate_sizes(&[rocksdb::Range::new(&span.first, &span.last)]);
+        sizes.iter().sum::<u64>().max(rocks.compaction_room())
+    };
+    candidates
+        .into_iter()
+        .find(|span| span.dead >= least && span.dead >= cost(span) / parts)
+}
+
+/// Compacts a span. Its garbage is forgotten unless that fails.
+fn reclaim(rocks: &Rocks, mut span: Span) -> Result<(), Box<dyn Error>> {
+    let overlaps =
+        |_: &Vec<u8>, other: &mut Span| span.first <= other.last && other.first <= span.last;
+    let taken: Vec<_> = rocks.garbage().by_prefix.extract_if(.., overlaps).collect();
+    // The span may have grown since it was chosen.
+    for (_, grown) in &taken {
+        span.first = span.first.min(grown.first.clone());
+        span.last = span.last.max(grown.last.clone());
+    }
+    compact(rocks, span).inspect_err(|_| {
+        let mut garbage = rocks.garbage();
+        for (_, span) in taken {
+            garbage.note(&span.first, span.dead);
+            garbage.note(&span.last, 0);
+        }
+    })
+}
+
+/// Compacts a span down to the last level. Writes and other compactions continue.
+fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
+    let db = rocks.db()?;
+    let starts = db
+        .live_files()?
+        .into_iter()
+        .filter_map(|file| file.start_key);
+    let mut starts: Vec<_> = starts.filter(|key| span.contains(key)).collect();
+    starts.sort();
+    let step = SLICE_TABLES.max(starts.len() / 100);
+    let mut bounds = vec![span.first];
+    bounds.extend(starts.into_iter().step_by(step).skip(1));
+    bounds.push(span.last);
+
+    let mut options = CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    let errors = rocks.number("background-errors");
+    for (done, slice) in bounds.windows(2).enumerate() {
+        rocks.queue.state().compaction.percent =
+            u8::try_from(100 * done / (bounds.len() - 1)).unwrap_or(100);
+        // This call does not return its error.
+        db.compact_range_opt(slice.first(), slice.last(), &options);
+        if rocks.queue.state().stop {
+            return Err("it was interrupted".into());
+        }
+        rocks.check_background()?;
+        if rocks.number("background-errors") > errors {
+            return Err("the disk has no room for a compaction".into());
+        }
+    }
+    Ok(())
+}
