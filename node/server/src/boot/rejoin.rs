@@ -1,4 +1,5 @@
-//! Keeps an evicted node from starting, and returns one that has founded a second cluster to the original one.
+//! Keeps an evicted node from starting, and returns one that has founded a second cluster to the original
+//! one.
 //!
 //! The running node writes the reason to a file in its data directory, and stops. Once a [`Claim`] is
 //! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
@@ -37,8 +38,8 @@ use crate::{
 const CLAIM_FILE: &str = "second-cluster.toml";
 /// Holds the [`Founding`].
 const FOUNDING_FILE: &str = "founding.toml";
-/// Holds the reason why this directory was refused as a clone. Without it, a supervisor would restart the clone
-/// until the original happens to be down.
+/// Holds the reason why this directory was refused as a clone. Without it, a supervisor would restart the
+/// clone until the original happens to be down.
 const CLONE_FILE: &str = "refused-clone";
 const BATCH_ITEMS: usize = 1_024;
 const BATCH_BYTES: usize = 4 << 20;

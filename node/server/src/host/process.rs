@@ -37,7 +37,8 @@ pub(crate) struct Process {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Founding {
-    /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from 0.3.0.
+    /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from
+    /// 0.3.0.
     pub(crate) at_ms: Option<u64>,
     /// True if an operator has decided to keep this cluster, so that no [`Claim`] stops the node.
     pub(crate) is_kept: bool,
@@ -48,7 +49,8 @@ pub(crate) struct Founding {
 pub(crate) struct Claim {
     /// The name, certificate id and socket address of that node.
     pub(crate) witness: String,
-    /// The id of this node's data directory, if the second cluster has other members, which know it by this id.
+    /// The id of this node's data directory, if the second cluster has other members, which know it by this
+    /// id.
     pub(crate) directory: Option<String>,
     /// The addresses through which to rejoin. Empty while the claim awaits an operator's decision.
     pub(crate) rejoin_via: Vec<String>,
@@ -102,8 +104,9 @@ impl Host {
         }
     }
 
-    /// True if the hello of `caller`, received `from` this address, claims that this node's cluster is a second
-    /// one. Stops the node, unless the cluster is kept, or the caller is outside an old cluster of several members.
+    /// True if the hello of `caller`, received `from` this address, claims that this node's cluster is a
+    /// second one. Stops the node, unless the cluster is kept, or the caller is outside an old cluster of
+    /// several members.
     pub(crate) fn detect_second_cluster(
         &self,
         caller: &Principal,

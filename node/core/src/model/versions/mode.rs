@@ -17,6 +17,7 @@
 //! [`ModeState`] and `Effect`. The compiler then asks for an arm in each `match` here, in
 //! `replica::coordinate`, and in `storage::format`.
 
+mod conflicts;
 pub mod counter;
 pub mod document;
 mod interface;
@@ -29,8 +30,7 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, Compaction, ConflictList, Effect, EffectOf, FirstRead, Protocol, Retries,
-    TtlStart, bucket_error,
+    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{

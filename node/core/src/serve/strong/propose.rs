@@ -711,7 +711,8 @@ fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
         OpRefusal::TooManyFields => (
             ErrorCode::InvalidArgument,
             format!(
-                "key {key} would have more than {FIELDS_MAX} fields (limit document_fields); nothing was applied"
+                "key {key} would have more than {FIELDS_MAX} fields (limit document_fields); \
+                 nothing was applied"
             ),
         ),
         OpRefusal::TooLarge => (

@@ -31,9 +31,10 @@ use self::{
     view::{Size, View},
 };
 pub use self::{hashes::FieldHashes, state::Document};
+use super::conflicts::ConflictList;
 use super::interface::{
-    BucketRules, ConflictList, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart,
-    WriteRules, unsupported_update,
+    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    unsupported_update,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},

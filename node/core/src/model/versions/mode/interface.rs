@@ -1,9 +1,10 @@
 //! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
 
 use bytes::Bytes;
-use quorate_wire::{BucketInfo, Conflicts, ErrorBody, ErrorCode, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Update, WriteRequest};
 
 use super::{
+    conflicts::ConflictList,
     counter::{
         state::{Counter, End},
         window::Counting,
@@ -167,36 +168,6 @@ pub(crate) enum Compaction<'a> {
     PruneVector,
     /// It folds the old shards of this counter, which may be busy meanwhile.
     Fold(&'a Counter),
-}
-
-/// The conflicts of a record, as far as their JSON pointers fit into a given number of bytes.
-#[derive(Debug, Default)]
-pub(crate) struct ConflictList {
-    pub(crate) listed: Conflicts,
-    /// The number of conflicting fields that are not listed.
-    pub(crate) omitted: u32,
-    /// The bytes of all pointers and values, listed or not.
-    pub(crate) total_bytes: usize,
-    pointer_bytes_left: usize,
-}
-
-impl ConflictList {
-    pub(super) fn within(pointer_bytes_max: usize) -> Self {
-        Self {
-            pointer_bytes_left: pointer_bytes_max,
-            ..Self::default()
-        }
-    }
-
-    pub(super) fn add(&mut self, pointer: &str, values: Vec<Bytes>) {
-        self.total_bytes += pointer.len() + values.iter().map(Bytes::len).sum::<usize>();
-        if let Some(left) = self.pointer_bytes_left.checked_sub(pointer.len()) {
-            self.pointer_bytes_left = left;
-            self.listed.insert(pointer.to_owned(), values);
-        } else {
-            self.omitted += 1;
-        }
-    }
 }
 
 /// What a mode says about one record. `self` is the mode's own state within `set`.

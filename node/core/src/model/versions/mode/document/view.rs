@@ -10,7 +10,7 @@ use super::{
     hashes::{FieldHashes, PathHash},
     state::{Content, Document, Entry, Expiry, Field},
 };
-use crate::model::{json, versions::mode::ConflictList};
+use crate::model::{json, versions::mode::conflicts::ConflictList};
 
 /// What a reader sees in a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
