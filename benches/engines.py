@@ -241,7 +241,7 @@ def plot(latencies, phases):
         parts.append(f'<text x="64" y="{y(ms) + 4}" text-anchor="end">{ms:,} ms</text>')
     for number, (second, label) in enumerate([*phases, (end, "")]):
         parts.append(f'<path d="M{x(second)} 10V300" stroke="#999"/>')
-        parts.append(f'<text x="{x(second) + 4}" y="{20 + number % 2 * 16}">{label}</text>')
+        parts.append(f'<text x="{x(second) + 4}" y="{18 + number * 14}">{label}</text>')
         parts.append(f'<text x="{x(second)}" y="316" text-anchor="middle">{second} s</text>')
     series = (("longest", 1, "#d55e00"), ("p99", 0.99, "#009e73"), ("median", 0.5, "#0072b2"))
     for number, (name, share, colour) in enumerate(series):
