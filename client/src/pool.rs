@@ -150,25 +150,29 @@ impl Pool {
 
     async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
         let is_site_given = self.site.get().is_some();
-        let lane = loop {
-            if let Some(lane) = self.clone().first_seed().await {
-                break lane;
+        let mut seeds = self.entry_points().to_vec();
+        let mut refusal = None;
+        let (lane, ring) = loop {
+            if let Some((position, lane)) = self.first_seed(&seeds).await {
+                if self.is_pinned() {
+                    return Ok(());
+                }
+                match self.fetch_ring(&lane).await {
+                    Ok(ring) => break (lane, ring),
+                    // This seed may not have been admitted yet, while the others can serve.
+                    Err(why) => refusal = Some(ConnectError::Ring(why)),
+                }
+                seeds.remove(position);
+                continue;
             }
             // Only slowness is worth waiting for. The caller's timeout ends this loop.
-            let mut errors = self
-                .entry_points()
-                .iter()
-                .filter_map(|link| link.last_error());
+            let mut errors = seeds.iter().filter_map(|link| link.last_error());
             let is_slow = errors.any(|error| error.cause == DialCause::TimedOut);
             if !is_slow || self.permanent_error().is_some() {
-                return Err(self.connect_error());
+                return Err(refusal.unwrap_or_else(|| self.connect_error()));
             }
             sleep(SEED_HEAD_START).await;
         };
-        if self.is_pinned() {
-            return Ok(());
-        }
-        let ring = self.fetch_ring(&lane).await.map_err(ConnectError::Ring)?;
         if !is_site_given && ring.sites().any(|site| site != self.site()) {
             self.check_seeds(&ring).await?;
         }
@@ -225,23 +229,23 @@ impl Pool {
         }
     }
 
-    /// Dials the entry points with staggered starts, and returns the first connection.
-    async fn first_seed(self: Arc<Self>) -> Option<Arc<Lane>> {
+    /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
+    async fn first_seed(self: &Arc<Self>, seeds: &[Arc<Link>]) -> Option<(usize, Arc<Lane>)> {
         let mut dials = JoinSet::new();
-        let mut seeds = self.entry_points().iter();
+        let mut seeds = seeds.iter().enumerate();
         loop {
-            if let Some(seed) = seeds.next() {
+            if let Some((position, seed)) = seeds.next() {
                 let pool = self.clone();
                 let seed = seed.clone();
                 dials.spawn(async move {
                     let _turn = seed.dialling.lock().await;
-                    pool.dial(&seed).await
+                    pool.dial(&seed).await.map(|lane| (position, lane))
                 });
             }
             tokio::select! {
                 biased;
-                done = dials.join_next() => if let Ok(Ok(lane)) = done? {
-                    return Some(lane);
+                done = dials.join_next() => if let Ok(Ok(connected)) = done? {
+                    return Some(connected);
                 },
                 () = sleep(SEED_HEAD_START), if seeds.len() > 0 => {}
             }

@@ -34,6 +34,10 @@ use rand_pcg::Pcg64Mcg;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
+/// The allocator of a node.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const MIB: u64 = 1 << 20;
 /// A tiny SSTable holds about this many values of 2 KiB.
 const TINY_RECORDS: u64 = 4;

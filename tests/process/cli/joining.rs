@@ -41,6 +41,9 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
         "{}",
         refused.json
     );
+    // A client that asks the waiting node first continues with its next seed.
+    let (first, second) = (dev.address(4), dev.address(1));
+    dev.ok(&["--node", &first, "--node", &second, "get", "default", "k0"]);
     for number in 1..=3 {
         let node = ["--node", &dev.address(number), "--pin"];
         let status = dev.ok(&[&node[..], &["cluster", "status"]].concat());

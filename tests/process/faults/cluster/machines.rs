@@ -44,7 +44,6 @@ fn grown() -> Dev {
     put(&dev, "old", "tea");
     for name in ["n2", "n3"] {
         dev.ok(&["dev", "add"]);
-        dev.insist(&["ring", "stage", "join", name]);
         dev.change_ring(&["join", name]);
     }
     dev
