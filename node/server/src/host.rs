@@ -24,6 +24,7 @@ pub(crate) mod resident;
 mod revocation;
 mod scoped;
 pub(crate) mod service;
+mod upkeep;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -661,12 +662,14 @@ impl Host {
         if let Some(wish) = wish {
             store.compact(wish);
         }
+        let free = self
+            .disk
+            .watchdog
+            .watch(|| fs4::available_space(&self.disk.dir).ok());
+        self.coordinate_store(&store, free);
         DiskState {
             used: store.disk_bytes(),
-            free: self
-                .disk
-                .watchdog
-                .watch(|| fs4::available_space(&self.disk.dir).ok()),
+            free,
             compaction: store.compaction(),
             is_stalled: statistics.is_stalled,
         }

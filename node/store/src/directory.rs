@@ -5,14 +5,14 @@
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
-//! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start quarantines its files
+//! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start checks it
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; never read again
 //! DIR/engine.tail-N      the torn end of a journal; never read again
 //! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
 //! DIR/drafts/            copies of tables that are being written
 //! ```
 //!
-//! This module deletes nothing, and ignores all other files in the directory.
+//! This module deletes only quarantined engines, on request, and ignores all other files in the directory.
 #![expect(
     clippy::disallowed_types,
     reason = "adapters of the real disk may touch files"
@@ -207,7 +207,7 @@ impl Directory {
 
     /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
-        let quarantined = self.unused("engine.refused-");
+        let quarantined = self.unused(QUARANTINED);
         fs::rename(self.engine(), &quarantined)?;
         self.sync()?;
         Ok(quarantined)
@@ -272,6 +272,24 @@ impl EngineKind {
     pub fn of_directory(dir: &Path) -> Result<Option<Self>, OpenError> {
         read_format(dir)
     }
+}
+
+/// The name of a quarantined engine, without its number.
+const QUARANTINED: &str = "engine.refused-";
+
+/// Deletes every `engine.refused-N` in `dir`.
+pub(super) fn delete_quarantined(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let number = path
+            .file_name()
+            .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED));
+        if number.is_some_and(|number| number.parse::<u32>().is_ok()) {
+            tracing::warn!(path = %path.display(), "deleting a corrupt store to make room for the rebuild");
+            fs::remove_dir_all(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the path of the file in which an adapter reports corruption to the next start.

@@ -59,9 +59,15 @@ impl DiskEngine {
     /// [`Opened`] reports every loss; the node decides what follows. After an error the directory
     /// cannot be used now, but nothing in it was given up.
     pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {
-        match Self::try_open(dir, options) {
-            // The first reads have found corruption. The second attempt sets the files aside.
-            Err(OpenError::Io { .. }) if Self::is_marked_corrupt(dir) => {
+        let was_marked = Self::is_marked_corrupt(dir);
+        let opened = Self::try_open(dir, options);
+        #[cfg(feature = "rocksdb")]
+        if let Err(error @ OpenError::Io { .. }) = &opened {
+            crate::rocks::report_failed_start(dir, &error.to_string());
+        }
+        match opened {
+            // The first reads have found corruption. The second attempt checks that finding.
+            Err(OpenError::Io { .. }) if !was_marked && Self::is_marked_corrupt(dir) => {
                 Self::try_open(dir, options)
             }
             opened => opened,
@@ -69,9 +75,14 @@ impl DiskEngine {
     }
 
     /// Returns whether the store in `dir` has failed on corruption or a bad sector. The next
-    /// [`open`](Self::open) then sets it aside, unless the sector can be read again.
+    /// [`open`](Self::open) sets it aside if the error recurs and [`DiskOptions::may_set_aside`] is set.
     pub fn is_marked_corrupt(dir: &Path) -> bool {
         corruption_report(dir).exists()
+    }
+
+    /// Deletes the stores that were set aside in `dir`, with any data that only they hold.
+    pub fn delete_set_aside(dir: &Path) -> io::Result<()> {
+        crate::directory::delete_quarantined(dir)
     }
 
     fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {

@@ -72,6 +72,9 @@ pub struct DiskOptions {
     pub whole_compaction_bytes_max: u64,
     /// The maximum number of SSTable files kept open. The default is 900.
     pub open_files_max: usize,
+    /// Whether other replicas can rebuild a store that is [marked corrupt](crate::DiskEngine::is_marked_corrupt).
+    /// If not, which is the default, it stays in place, and serves what is readable or fails to open.
+    pub may_set_aside: bool,
 }
 
 impl Default for DiskOptions {
@@ -86,6 +89,7 @@ impl Default for DiskOptions {
             disk_low_bytes: 1024 * MIB,
             whole_compaction_bytes_max: 512 * MIB,
             open_files_max: 900,
+            may_set_aside: false,
         }
     }
 }

@@ -257,10 +257,7 @@ impl Catalogue {
     /// Decodes the catalogue of a cluster configuration. If no bucket was ever changed, returns the
     /// catalogue of a new cluster for `replicas_limit`. Each bucket has the counts of the ring that serves
     /// reads.
-    pub(crate) fn of_config(
-        config: &ClusterConfig,
-        replicas_limit: u8,
-    ) -> Result<Self, BadCatalogue> {
+    pub fn of_config(config: &ClusterConfig, replicas_limit: u8) -> Result<Self, BadCatalogue> {
         let ring = config.reading();
         if !config.buckets.is_empty() {
             let mut catalogue = Self::from_bytes(&config.buckets)?;

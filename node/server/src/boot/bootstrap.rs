@@ -151,25 +151,33 @@ fn recover_from_peers(
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
          a member of the cluster: is the volume mounted? The node will be rebuilt from the other \
          members");
-    let mut seed_addresses = joiner.seed_addresses.clone();
-    seed_addresses.extend(
-        record
-            .addresses()
-            .filter(|at| !joiner.seed_addresses.contains(at)),
-    );
-    let joiner = Joiner {
-        credentials: joiner.credentials.clone(),
-        me: joiner.me.clone(),
-        seed_addresses,
-        cut: Cut::from_config(config),
-    };
-    match joiner.join_via_any_member(true) {
+    match with_recorded_members(config, joiner, record).join_via_any_member(true) {
         Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
             dir: dir.clone(),
             record: record.path(),
             problems,
         }),
         other => other,
+    }
+}
+
+/// Returns a joiner that also asks the members in the membership file.
+pub(super) fn with_recorded_members(
+    config: &NodeConfig,
+    joiner: &Joiner,
+    record: &MembershipFile,
+) -> Joiner {
+    let mut seed_addresses = joiner.seed_addresses.clone();
+    seed_addresses.extend(
+        record
+            .addresses()
+            .filter(|at| !joiner.seed_addresses.contains(at)),
+    );
+    Joiner {
+        credentials: joiner.credentials.clone(),
+        me: joiner.me.clone(),
+        seed_addresses,
+        cut: Cut::from_config(config),
     }
 }
 

@@ -92,10 +92,8 @@ pub(super) fn boot(
     let (kind, welcome) = engine::choose(config, &joiner, &record)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
-    let (mut engine, opened) = DiskEngine::open(
-        &config.data_dir,
-        store_options(config, budget, connection_limits.store_files),
-    )?;
+    let store_options = store_options(config, budget, connection_limits.store_files);
+    let (mut engine, opened) = engine::open(config, &joiner, &record, store_options)?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     rejoin::rejoin_if_due(config, &mut engine, &joiner, clock.now().wall_ms)?;

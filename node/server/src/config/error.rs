@@ -113,7 +113,7 @@ pub enum ServeError {
         /// The error.
         reason: String,
     },
-    /// The store has found corruption that it cannot repair. The next start sets it aside.
+    /// The store has found corruption that it cannot repair. The next start checks that finding.
     #[error(
         "the store in {} is corrupt: {reason}. No corrupt data was served. At its next start, the node \
          recovers without an operator if it has other replicas",
@@ -125,6 +125,13 @@ pub enum ServeError {
         /// The error.
         reason: String,
     },
+    /// The store is corrupt and cannot be used, and the other members cannot rebuild it now.
+    #[error(
+        "{0}. The store was kept, because it may hold the last copy of some data. Check the disk, start \
+         all other members, and start this node again. To give up its data instead, move the data \
+         directory away"
+    )]
+    LastCopy(OpenError),
     /// Neither the data directory nor the configuration names a cluster.
     #[error(
         "{} belongs to no cluster yet: join one with --join HOST:PORT of any of its nodes, or \
@@ -271,6 +278,7 @@ impl ServeError {
             | Self::UnreadableConfig(_)
             | Self::Store { .. }
             | Self::CorruptStore { .. }
+            | Self::LastCopy(_)
             | Self::Bind { .. }
             | Self::FewFiles { .. }
             | Self::Start(_)

@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_client::tls::Identity;
+use quorate_core::model::gate::ROCKSDB;
 use quorate_store::EngineKind;
 use quorate_wire::{ConditionKind, NodeCondition};
 use rustls::{
@@ -82,6 +83,25 @@ impl HealthMonitor {
             inner.store.reader().engine(),
             inner.disk.used,
         ));
+        let (store, config) = (inner.store.reader(), inner.node.view().config());
+        if store.is_corrupt() {
+            let message = format!(
+                "the store of {name} is corrupt, and is kept because it may hold the last copy of some \
+                 data: start all members, or save what is readable and see \"Corrupt data\" in the manual"
+            );
+            all.push(NodeCondition::warning(ConditionKind::Other, message));
+        }
+        // The founding configuration has the oldest version even in a new cluster.
+        if store.engine() == EngineKind::RocksDb
+            && config.previous != 0
+            && !ROCKSDB.is_open(config.version)
+        {
+            let message = format!(
+                "{name} uses RocksDB, so it cannot be rolled back: run `quorate cluster finalize`, or \
+                 rebuild {name} with engine = \"fjall\""
+            );
+            all.push(NodeCondition::warning(ConditionKind::Other, message));
+        }
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));
         all

@@ -39,9 +39,8 @@ use crate::{
 /// How long a joining node looks for a member that answers.
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How long a founder waits for other founders that may not have started yet, and how many it asks.
+/// How long a founder waits for other founders that may not have started yet.
 const PROBE_MAX: Duration = Duration::from_secs(5);
-const PROBED_MEMBERS_MAX: usize = 4;
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// How often a node asks one member that calls it removed, until it has a configuration that says so too.
@@ -115,21 +114,25 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 }
 
 impl Joiner {
-    /// Asks a few members once, and returns the first thing that `find` finds in a response. Blocks for
+    /// Asks all members once, and returns the first thing that `find` finds in a response. Blocks for
     /// at most [`PROBE_MAX`].
     pub(crate) fn ask_running_members<T>(
         &self,
-        find: fn(&Welcome) -> Option<T>,
+        mut find: impl FnMut(NodeId, &Welcome) -> Option<T>,
     ) -> Result<Option<T>, ServeError> {
         let ask = async |address: &String| {
             let response = self.request_join(&self.credentials, address).await;
-            find(&response.ok()?.1)
+            response.ok()
         };
-        let members = self.seed_addresses.iter().take(PROBED_MEMBERS_MAX);
+        let members = self.seed_addresses.iter();
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(runtime.map_err(ServeError::Start)?.block_on(async {
             let asked: FuturesUnordered<_> = members.map(ask).collect();
-            let mut found = asked.filter_map(std::future::ready);
+            let mut found = asked.filter_map(|response| {
+                std::future::ready(response.and_then(|(from, welcome)| {
+                    find(NodeId::of_name(&from.principal.name), &welcome)
+                }))
+            });
             timeout(PROBE_MAX, found.next()).await.ok()?
         }))
     }

@@ -34,6 +34,11 @@ pub(crate) trait Adapter: Any + Send + Sync {
     /// Makes every earlier batch durable.
     fn sync(&self) -> Result<(), Halt>;
 
+    /// Whether the store was opened despite corruption that only a rebuild can repair.
+    fn is_corrupt(&self) -> bool {
+        false
+    }
+
     /// Returns the free disk space, in bytes, without which the engine could not reclaim any.
     fn compaction_room(&self) -> u64 {
         0

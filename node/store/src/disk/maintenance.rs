@@ -64,6 +64,14 @@ pub(crate) struct MaintenanceState {
     /// Compaction requests are numbered; this is the number of the latest one.
     pub(crate) wished: u64,
     pub(crate) compaction: Compaction,
+    pub(crate) pauses: Pauses,
+}
+
+/// The limits on pausing the store to reclaim space. A nearly full disk overrides them.
+#[derive(Debug, Default)]
+pub(crate) struct Pauses {
+    pub(crate) only_on_request: bool,
+    pub(crate) must_wait: bool,
 }
 
 impl MaintenanceState {

@@ -279,6 +279,26 @@ impl DiskReader {
             .change(|state| state.wished = state.wished.max(wish));
     }
 
+    /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.
+    pub fn defer_reclaiming(&self, is_deferred: bool) {
+        self.queue().state().pauses.only_on_request = is_deferred;
+    }
+
+    /// Unless `is_allowed` or the disk is nearly full, the store waits before it reopens to reclaim space.
+    pub fn set_reopen_allowed(&self, is_allowed: bool) {
+        self.queue().state().pauses.must_wait = !is_allowed;
+    }
+
+    /// Returns whether the store was opened despite corruption. It does not compact until it is rebuilt.
+    pub fn is_corrupt(&self) -> bool {
+        self.adapter.is_corrupt()
+    }
+
+    /// Returns the free bytes that the engine needs for its next compaction.
+    pub fn compaction_room(&self) -> u64 {
+        self.adapter.compaction_room()
+    }
+
     /// Returns the progress of the compactions requested with [`compact`](Self::compact).
     pub fn compaction(&self) -> Compaction {
         self.queue().state().compaction.clone()

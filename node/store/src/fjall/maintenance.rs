@@ -181,7 +181,9 @@ impl Maintenance<'_> {
         let tables: usize = self.fjall.statistics().tables_by_level.iter().sum();
         drop(writer);
         self.space().release()?;
-        self.looks_left = if written > 0 {
+        let is_busy = written >= options.memtable_bytes_max;
+        let is_deferred = self.queue.state().pauses.only_on_request;
+        self.looks_left = if written > 0 || is_deferred {
             LOOKS.max(tables.div_ceil(SAMPLE_TABLES))
         } else {
             self.looks_left.saturating_sub(1)
@@ -194,8 +196,7 @@ impl Maintenance<'_> {
         let took = began.elapsed();
         self.look_at = Instant::now() + LOW_LOOK_PAUSE.max(took * 4);
         self.calm_until = began + (took * 100).clamp(LOOK_PAUSE, LOOK_PAUSE_MAX);
-        let Threshold { least, parts } =
-            Threshold::new(is_low, written >= options.memtable_bytes_max);
+        let Threshold { least, parts } = Threshold::new(is_low, is_busy);
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         // A dropped bucket fills whole SSTables, however small a part of the store it is.
@@ -205,9 +206,11 @@ impl Maintenance<'_> {
         let cheap: u64 = mostly_dead.map(|usage| usage.dead_bytes).sum();
         if cheap >= least || (dead >= least && dead >= bytes / parts) {
             if !is_low {
-                // A larger store would have to reopen, so it is left to fjall's own compactions.
+                // A larger store would have to reopen, so it waits for a calm moment.
                 let live_percent = 100 - 100 * dead / bytes;
-                if self.fjall.disk_bytes() / 100 * live_percent > options.whole_compaction_bytes_max
+                if (is_busy || is_deferred)
+                    && self.fjall.disk_bytes() / 100 * live_percent
+                        > options.whole_compaction_bytes_max
                 {
                     return Ok(());
                 }

@@ -146,6 +146,26 @@ fn space_comes_back_without_further_writes() {
 }
 
 #[test]
+fn a_large_idle_store_gives_back_space_in_its_turn() {
+    let (_dir, mut engine, table) = filled(DiskOptions {
+        whole_compaction_bytes_max: 0,
+        disk_low_bytes: 0,
+        ..options()
+    });
+    engine.reader.set_reopen_allowed(false);
+    let before = bytes_beside(&table);
+    let deletes: Vec<Write> = (50..KEYS).map(delete).collect();
+    engine.commit(&deletes, Persist::Now).unwrap();
+    until("the copying begins", || {
+        engine.reader.compaction().percent >= 50
+    });
+    thread::sleep(4 * crate::disk::maintenance::TICK);
+    assert!(bytes_beside(&table) >= before);
+    engine.reader.set_reopen_allowed(true);
+    until("the files shrink", || bytes_beside(&table) < before / 2);
+}
+
+#[test]
 fn samples_give_back_the_space_of_a_store_with_many_tables() {
     const MANY: u64 = 3 * KEYS;
     let options = DiskOptions {

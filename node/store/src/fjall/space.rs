@@ -6,7 +6,7 @@
 //! - A small store is compacted as a whole, if the disk has room for its live data.
 //! - Otherwise each table with dead values is replaced by a draft without them. That needs room for
 //!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
-//!   compacts them. Reopening pauses requests, so this is for a nearly full disk or an operator's request.
+//!   compacts them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
 //!
 //! Not decided here: when that happens (`maintenance`).
 #![expect(
@@ -24,7 +24,10 @@ use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
 use super::{adapter::Fjall, database::WORKERS, draft::Draft};
-use crate::{disk::writer::SharedWriter, options::MIB};
+use crate::{
+    disk::{maintenance::TICK, writer::SharedWriter},
+    options::MIB,
+};
 
 /// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
 const READS_AWAITED_MS: u32 = 5_000;
@@ -97,6 +100,12 @@ impl Space<'_> {
         let mut done = 0;
         while done < usages.len() {
             let drafts = self.draft_some(&usages, &mut done)?;
+            while self.free_bytes()? >= options.disk_low_bytes
+                && self.fjall.queue.state().pauses.must_wait
+            {
+                self.step(50, done - 1, usages.len())?;
+                self.fjall.queue.sleep(TICK);
+            }
             let mut writer = self.writer.lock();
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.

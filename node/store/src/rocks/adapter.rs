@@ -53,14 +53,22 @@ pub(super) struct Rocks {
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
     stalls: Stalls,
+    is_corrupt: bool,
 }
 
 /// One read in progress.
 struct Read(Option<Arc<DB>>);
 
 /// Returns the database, with the values of [`SEQUENCE_KEY`] and [`COUNTER_KEY`].
-fn open_database(path: &Path, options: DiskOptions) -> Result<(Read, [u64; 2]), ReadError> {
-    let read = Read(Some(Arc::new(DB::open(&settings::derive(options)?, path)?)));
+fn open_database(
+    path: &Path,
+    options: DiskOptions,
+    is_corrupt: bool,
+) -> Result<(Read, [u64; 2]), ReadError> {
+    let mut settings = settings::derive(options)?;
+    // A compaction that met the corrupt block would stop all writes.
+    settings.set_disable_auto_compactions(is_corrupt);
+    let read = Read(Some(Arc::new(DB::open(&settings, path)?)));
     let numbers = [
         read_number(&read, &SEQUENCE_KEY)?,
         read_number(&read, &COUNTER_KEY)?,
@@ -73,8 +81,9 @@ impl Rocks {
     pub(super) fn open(
         directory: &Directory,
         options: DiskOptions,
+        is_corrupt: bool,
     ) -> Result<(Self, [u64; 2]), ReadError> {
-        let (read, [sequence, counted]) = open_database(&directory.engine(), options)?;
+        let (read, [sequence, counted]) = open_database(&directory.engine(), options, is_corrupt)?;
         let rocks = Self {
             db: RwLock::new(read.0),
             counted: counted.into(),
@@ -83,6 +92,7 @@ impl Rocks {
             options,
             queue: MaintenanceQueue::default(),
             stalls: Stalls::default(),
+            is_corrupt,
         };
         Ok((rocks, [sequence, counted]))
     }
@@ -105,7 +115,7 @@ impl Rocks {
             old = Some(in_use);
             thread::sleep(STOP_POLL);
         }
-        match open_database(&writer.directory.engine(), self.options) {
+        match open_database(&writer.directory.engine(), self.options, self.is_corrupt) {
             Ok((read, numbers)) if numbers == [writer.sequence; 2] => {
                 *slot() = read.0;
                 tracing::info!("reopened the store, because the disk has room again");
@@ -165,9 +175,7 @@ impl Rocks {
             Fault::Other => self.queue.fail(what, &error),
             Fault::Corrupt | Fault::BadSector => {
                 fault::report(&self.dir, error);
-                let next = "At its next start, the node sets a corrupt store aside and rebuilds it from the \
-                            other replicas";
-                self.queue.fail(what, &format!("{error}. {next}"))
+                self.queue.fail(what, &error)
             }
         }
     }
@@ -215,7 +223,9 @@ impl Adapter for Rocks {
     fn report_failed_read(&self, _: &[u8], error: &ReadError, retried: Duration) {
         let error = error.to_string();
         let fault = Fault::of(&error);
-        if fault == Fault::Corrupt || (fault == Fault::BadSector && retried >= BAD_SECTOR_WAIT) {
+        if (fault == Fault::Corrupt && !self.is_corrupt)
+            || (fault == Fault::BadSector && retried >= BAD_SECTOR_WAIT)
+        {
             self.halt("a read", &error);
         }
     }
@@ -251,6 +261,10 @@ impl Adapter for Rocks {
     fn sync(&self) -> Result<(), Halt> {
         // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
         self.submit(WriteBatch::new, Persist::Now)
+    }
+
+    fn is_corrupt(&self) -> bool {
+        self.is_corrupt
     }
 
     fn compaction_room(&self) -> u64 {

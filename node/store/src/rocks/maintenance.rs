@@ -22,6 +22,8 @@ const SLICE_TABLES: usize = 64;
 /// Maintains the engine until it closes.
 pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
     let mut stuck_ticks = 0;
+    // The estimate of garbage does not survive a restart.
+    let mut has_unknown_garbage = rocks.number("live-sst-files-size") > 0;
     for tick in 1..u64::MAX {
         rocks.queue.sleep(TICK);
         // Nothing can be repaired while the database is open.
@@ -52,7 +54,10 @@ pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
             };
         } else if is_writable
             && tick.is_multiple_of(TICKS_PER_LOOK)
-            && let Some(span) = choose(rocks)
+            && !rocks.is_corrupt()
+            && let Some(span) = choose(rocks).or_else(|| {
+                (is_low(rocks) && mem::take(&mut has_unknown_garbage)).then(|| Span::everything(0))
+            })
         {
             match reclaim(rocks, span) {
                 Err(error) if !rocks.queue.state().stop => {
@@ -62,6 +67,15 @@ pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
             }
         }
     }
+}
+
+fn is_low(rocks: &Rocks) -> bool {
+    fs4::available_space(&rocks.dir).is_ok_and(|free| {
+        free < rocks
+            .options
+            .disk_low_bytes
+            .saturating_add(rocks.compaction_room())
+    })
 }
 
 /// Returns the span that is most worth compacting, if any is.
@@ -76,9 +90,7 @@ fn choose(rocks: &Rocks) -> Option<Span> {
     candidates.push(Span::everything(
         candidates.iter().map(|span| span.dead).sum(),
     ));
-    let is_low = fs4::available_space(&rocks.dir)
-        .is_ok_and(|free| free < rocks.options.disk_low_bytes + rocks.compaction_room());
-    let Threshold { least, parts } = Threshold::new(is_low, is_busy);
+    let Threshold { least, parts } = Threshold::new(is_low(rocks), is_busy);
     let db = rocks.db().ok()?;
     let cost = |span: &Span| {
         let sizes = db.get_approximate_sizes(&[rocksdb::Range::new(&span.first, &span.last)]);
@@ -110,6 +122,9 @@ fn reclaim(rocks: &Rocks, mut span: Span) -> Result<(), Box<dyn Error>> {
 
 /// Compacts a span down to the last level. Writes and other compactions continue.
 fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
+    if rocks.is_corrupt() {
+        return Err("its store is corrupt and must be rebuilt first; see its log".into());
+    }
     let db = rocks.db()?;
     let starts = db
         .live_files()?

@@ -40,6 +40,7 @@ fn options() -> DiskOptions {
         engine: Some(EngineKind::RocksDb),
         disk_reserve_bytes: 0,
         disk_low_bytes: 0,
+        may_set_aside: true,
         ..DiskOptions::default()
     }
 }
@@ -222,6 +223,10 @@ fn assert_set_aside(dir: &TempDir) {
             .exists()
     );
     assert_eq!(engine.get(Table::Objects, &key(0)), Ok(None));
+    fs::create_dir(dir.path().join("engine.refused-kept")).unwrap();
+    DiskEngine::delete_set_aside(dir.path()).unwrap();
+    assert!(!dir.path().join("engine.refused-1").exists());
+    assert!(dir.path().join("engine.refused-kept").exists());
     put(&mut engine, 0..1);
 }
 
@@ -549,4 +554,55 @@ fn memory_open_files_and_the_wal_stay_within_their_limits() {
         .filter(|path| path.starts_with(dir.path().join("engine")))
         .count();
     assert!((1..=40).contains(&open), "{open}");
+}
+
+#[test]
+fn corruption_that_does_not_recur_keeps_the_store() {
+    for error in [
+        "Corruption: block checksum mismatch in FILE offset 0",
+        "IO error: No such file or directory: FILE",
+        "Corruption: bad entry in block",
+    ] {
+        let dir = populated();
+        fault::report(
+            dir.path(),
+            &error.replace("FILE", files(&dir, ".sst")[1].to_str().unwrap()),
+        );
+        assert_eq!(check(&dir, error).amnesia, None);
+        assert!(!DiskEngine::is_marked_corrupt(dir.path()));
+    }
+}
+
+#[test]
+fn the_last_copy_stays_in_place_and_serves_what_is_readable() {
+    let dir = populated();
+    corrupt(&dir, &value(75));
+    assert!(start(&dir).0.get(Table::Objects, &key(75)).is_err());
+    let alone = DiskOptions {
+        may_set_aside: false,
+        ..options()
+    };
+    let (mut engine, opened) = DiskEngine::open(dir.path(), alone).unwrap();
+    assert_eq!((opened.amnesia, opened.refused), (None, None));
+    assert!(engine.get(Table::Objects, &key(75)).is_err());
+    assert!(engine.get(Table::Objects, &key(0)) == Ok(Some(value(0))));
+    assert!(compact(&engine).unwrap().contains("must be rebuilt"));
+    put(&mut engine, 0..1);
+    drop(engine);
+    assert_set_aside(&dir);
+}
+
+#[test]
+fn a_low_disk_gets_back_the_space_of_deletes_before_a_restart() {
+    let (dir, mut engine) = fresh(options());
+    put(&mut engine, 0..2_000);
+    assert_eq!(compact(&engine), None);
+    set(&mut engine, 0..1_900, |_| None);
+    drop(engine);
+    let low = DiskOptions {
+        disk_low_bytes: u64::MAX,
+        ..options()
+    };
+    let _open = DiskEngine::open(dir.path(), low).unwrap();
+    until("the files shrink", || bytes_of(&dir, ".sst") < 500_000);
 }

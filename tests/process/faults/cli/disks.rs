@@ -216,6 +216,46 @@ fn a_corrupt_block_is_never_served_and_needs_no_operator(engine: &str) {
     assert_eq!(dev.engine(1), engine);
 }
 
+/// Corrupts a block on n1, and waits until it runs with that store.
+#[cfg(feature = "rocksdb")]
+fn keeps_corrupt_store(dev: &Dev) {
+    damage(dev, 1);
+    wait_until("n1 reports that it keeps its store", || {
+        dev.run(&["scrub"]);
+        dev.log(1).contains("is kept because")
+    });
+    assert!(!has_set_aside(dev, "rocksdb"));
+}
+
+#[test]
+#[cfg(feature = "rocksdb")]
+fn a_corrupt_single_node_serves_what_is_readable() {
+    let dev = Dev::with_engine(1, "rocksdb");
+    fill(&dev, "default");
+    dev.ok(&["compact"]);
+    keeps_corrupt_store(&dev);
+    dev.insist(&words("bucket create other"));
+    let exits = (0..KEYS).map(|key| dev.run(&["get", "default", &key.to_string()]).exit);
+    let failed: Vec<_> = exits.filter(|exit| *exit != 0).collect();
+    assert!(
+        (1..10).contains(&failed.len()) && !failed.contains(&3),
+        "{failed:?}"
+    );
+}
+
+#[test]
+#[cfg(feature = "rocksdb")]
+fn a_corrupt_store_is_given_up_only_when_all_members_are_up() {
+    let dev = Dev::with_engine(3, "rocksdb");
+    fill(&dev, "default");
+    dev.ok(&["compact"]);
+    dev.node("stop", 3);
+    keeps_corrupt_store(&dev);
+    dev.node("start", 3);
+    wait_until("n1 sets its store aside", || has_set_aside(&dev, "rocksdb"));
+    wait_until_whole(&dev);
+}
+
 on_each_engine!(a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt);
 fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
     let dev = Dev::with_engine(3, engine);

@@ -1,0 +1,44 @@
+//! Decides when a node may pause its store to reclaim space.
+//!
+//! A quorum survives the pause of one replica, but not that of two. So the members take turns, by the
+//! cluster's time. That needs no messages, and a member that is down holds up no other.
+
+use quorate_ring::{NodeId, Ring};
+
+/// The length of a turn, in milliseconds.
+const TURN_MS: u64 = 20_000;
+/// A pause may begin only in the first milliseconds of a turn, so that it ends within the turn.
+const BEGIN_MS: u64 = 5_000;
+/// In a site with more members, they share turns, or each would wait too long for its own.
+const TURNS_MAX: usize = 6;
+
+/// True if the node `me` may begin a pause at `time_ms`, in Unix milliseconds.
+pub(crate) fn is_turn_to_reopen(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
+    let Some(own) = ring.member(me) else {
+        return true;
+    };
+    let members = ring.members_in(&own.site);
+    let turns = members.clone().count().min(TURNS_MAX) as u64;
+    let place = members.take_while(|member| member.id != me).count() as u64;
+    turns == 1 || (time_ms / TURN_MS % turns == place % turns && time_ms % TURN_MS < BEGIN_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Member, Partitions};
+
+    use super::*;
+
+    #[test]
+    fn each_member_gets_a_turn_and_no_two_begin_within_fifteen_seconds() {
+        let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
+        let members = ["n1", "n2", "n3"].map(member).to_vec();
+        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let seconds = |member: &Member| -> Vec<u64> {
+            let is_its = |second: &u64| is_turn_to_reopen(&ring, member.id, second * 1_000);
+            (0..60).filter(is_its).collect()
+        };
+        let turns: Vec<_> = ring.members().iter().map(seconds).collect();
+        assert_eq!(turns, [0..5, 20..25, 40..45].map(Vec::from_iter));
+    }
+}
