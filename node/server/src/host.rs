@@ -9,10 +9,10 @@
 //! the connections or the buckets there.
 
 mod batch;
-pub(crate) mod batcher;
 mod gauges;
 mod grants;
 pub(crate) mod health;
+mod inbox;
 mod load;
 mod membership;
 mod op_ids;
@@ -29,12 +29,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     path::PathBuf,
-    pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
-    task::{Context, Poll},
     time::Duration,
 };
 
@@ -60,6 +58,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::inbox::PendingResponse;
 use self::requests::{OpenRequest, OpenRequests, Recipient};
 use crate::{
     access::{Connections, token::TokenVerifier},
@@ -88,6 +87,10 @@ const READS_MAX: usize = 64;
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
+    inbox: inbox::Inbox,
+    next_request: AtomicU64,
+    /// Notified when a node that was able to serve clients may have become unable to.
+    pub(super) service_changed: Notify,
     /// The node's access table, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
     /// The epoch of the node's configuration, likewise.
@@ -139,7 +142,8 @@ struct HostState {
     /// The total time that the node's state machine has spent processing inputs.
     busy: Duration,
     open: OpenRequests,
-    next_request: u64,
+    /// Whether the node was ready after the last batch.
+    was_ready: bool,
     quotas: quotas::RequestQuotas,
     bucket_labels: BucketLabels,
     /// The instant at which the timer task will next wake up.
@@ -154,42 +158,6 @@ enum Outgoing {
     Answer(OpenRequest, Response),
     /// A traced request that has ended, and the name of the node of each of its calls.
     Trace(Box<Timeline>, Vec<String>),
-}
-
-/// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
-pub(super) struct PendingResponse {
-    host: Arc<Host>,
-    id: u64,
-    answer: oneshot::Receiver<Response>,
-    write: Option<op_ids::OpenWrite>,
-}
-
-impl PendingResponse {
-    /// Returns the operation id of a write that has no answer yet, as 32 hex digits.
-    pub(super) fn op_id(&self) -> Option<String> {
-        Some(format!("{:032x}", self.write.as_ref()?.id))
-    }
-}
-
-impl Future for PendingResponse {
-    /// An error means that the node stopped before it answered.
-    type Output = Result<Response, oneshot::error::RecvError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = std::task::ready!(Pin::new(&mut self.answer).poll(context))?;
-        if let Some(write) = self.write.take() {
-            write.release_writer_id(&answer);
-        }
-        Poll::Ready(Ok(answer))
-    }
-}
-
-impl Drop for PendingResponse {
-    fn drop(&mut self) {
-        if !self.answer.is_terminated() {
-            self.host.cancel(self.id);
-        }
-    }
 }
 
 /// The arguments of `Host::new`.
@@ -264,6 +232,9 @@ impl Host {
         let host = Self {
             access: ArcSwap::new(parts.node.view().access().clone()),
             epoch: AtomicU64::default(),
+            inbox: inbox::Inbox::default(),
+            next_request: AtomicU64::new(1),
+            service_changed: Notify::new(),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
@@ -279,7 +250,7 @@ impl Host {
                 disk: DiskState::default(),
                 busy: Duration::ZERO,
                 open: OpenRequests::default(),
-                next_request: 0,
+                was_ready: false,
                 quotas: quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
                 bucket_labels: BucketLabels::new(parts.metrics.buckets.clone()),
                 armed: None,
@@ -322,6 +293,10 @@ impl Host {
         let epoch = inner.node.view().config().epoch.get();
         self.epoch.store(epoch, Ordering::Release);
         self.process_outputs(&mut inner);
+        let is_ready = inner.node.view().is_ready();
+        if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
+            self.service_changed.notify_one();
+        }
         let has_commands = inner.store.has_queued_writes() || inner.reading > 0;
         let next = inner.node.poll_timeout();
         let is_sooner = next.is_some_and(|next| inner.armed.is_none_or(|armed| next < armed));
@@ -390,14 +365,8 @@ impl Host {
         }
     }
 
-    /// Passes the node a request that did not come over QUIC, for example an HTTP request. A write without
-    /// an operation id gets one.
-    pub(super) fn submit_request(
-        self: &Arc<Self>,
-        request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
-        self.drive_node(|inner, now| self.start_for_task(inner, now, request, from))
+    fn new_request_id(&self) -> u64 {
+        self.next_request.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Like [`submit_request`](Self::submit_request), but a read first waits for the memory that its answer
@@ -421,16 +390,6 @@ impl Host {
                 .await;
         }
         self.submit_request(request, from).await
-    }
-
-    /// Cancels a request because no task waits for its answer.
-    fn cancel(&self, id: u64) {
-        self.drive_node(|inner, now| {
-            if let Some(id) = inner.open.cancel(id) {
-                self.metrics.cancels.inc();
-                inner.node.handle_cancel(now, &BTreeSet::from([id]));
-            }
-        });
     }
 
     fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
@@ -487,6 +446,9 @@ impl Host {
                 Output::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
+                    if matches!(event, Event::RingChanged { .. } | Event::OutOfReach { .. }) {
+                        self.service_changed.notify_one();
+                    }
                     let name = |node| inner.node.view().name_of(node);
                     report(&event, &name, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket
@@ -739,6 +701,7 @@ impl Host {
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
     /// which the node refuses new requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
+        self.close_inbox();
         let refuses = self.drive_node(|inner, now| inner.node.shut_down(now));
         self.clock.to_tokio_instant(refuses)
     }

@@ -28,7 +28,7 @@ const expectSize = (page, bucket, cells) =>
 
 test("a new page shows the past load of other nodes, even a dead one", async ({ dev, page, ui }) => {
   await dev.start();
-  // Load reports go only to connected peers, so wait until they arrive.
+  // Load reports go only to connected peers, so wait until n1 has been reaching them.
   await ui.open();
   await ui.counts("#by-node li", 3);
   await ui.counts("#by-node .warn", 0);

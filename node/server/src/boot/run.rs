@@ -24,7 +24,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
-    time::{Instant, interval, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -516,6 +516,11 @@ impl Server {
         let reporting = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
+        tasks.spawn(
+            ended
+                .clone()
+                .run_until_cancelled_owned(host.clone().run_inbox()),
+        );
         let submitting = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
@@ -603,8 +608,8 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
 }
 
 async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: CancellationToken) {
-    let mut ticks = interval(HOST_STATUS_EVERY);
-    while ended.run_until_cancelled(ticks.tick()).await.is_some() {
+    let clock = host.clock;
+    while !ended.is_cancelled() {
         let host = host.clone();
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
@@ -619,6 +624,9 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
             return;
         };
         record = checked;
+        ended
+            .run_until_cancelled(clock.tick(HOST_STATUS_EVERY))
+            .await;
     }
 }
 

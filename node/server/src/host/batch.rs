@@ -20,12 +20,11 @@ use quorate_core::{
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{Frame, Request};
-use tokio::sync::oneshot;
 
-use super::{Host, HostState, Outgoing, PendingResponse, Recipient};
+use super::{Host, HostState, Outgoing, Recipient};
 use crate::{
     net::codec::{ClientBatch, decode_messages},
-    observe::traces,
+    observe::metrics::Op,
 };
 
 /// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
@@ -98,7 +97,15 @@ impl Host {
             } else {
                 batch.clone()
             };
-            inner.start_request(now, Recipient::SendQueue { batch, frame }, from, request);
+            let (id, op) = (self.new_request_id(), Op::of(&request));
+            inner.start_request(
+                now,
+                id,
+                op,
+                Recipient::SendQueue { batch, frame },
+                from,
+                request,
+            );
         });
         if !cancelled.is_empty() {
             self.drive_node(|inner, now| {
@@ -126,41 +133,5 @@ impl Host {
         self.drive_in_batches(messages, |inner, now, message| {
             inner.node.handle_message(now, from, message);
         });
-    }
-
-    /// Like [`submit_request`](Self::submit_request) for each request, but they share messages and syncs.
-    pub(crate) fn submit_batch(
-        self: &Arc<Self>,
-        requests: Vec<Request>,
-        from: &Principal,
-    ) -> Vec<PendingResponse> {
-        let mut pending = Vec::with_capacity(requests.len());
-        self.drive_in_batches(requests, |inner, now, request| {
-            pending.push(self.start_for_task(inner, now, request, from));
-        });
-        pending
-    }
-
-    /// Starts a request whose answer goes to a task.
-    pub(super) fn start_for_task(
-        self: &Arc<Self>,
-        inner: &mut HostState,
-        now: Moment,
-        mut request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
-        let write = self
-            .op_ids
-            .assign_op_id(&mut request, || inner.node.view().time_ms(now));
-        if let Some(parent) = traces::current_parent() {
-            inner.node.trace_next_request(parent);
-        }
-        let (sender, answer) = oneshot::channel();
-        PendingResponse {
-            id: inner.start_request(now, Recipient::Task(sender), from, request),
-            host: self.clone(),
-            answer,
-            write,
-        }
     }
 }

@@ -15,7 +15,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
     server::ParsedCertificate,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
 use super::Host;
 use crate::{
@@ -49,7 +49,12 @@ impl HealthMonitor {
                 inner.node.handle_host_conditions(now, observed);
                 inner.node.view().conditions()
             }));
-            let _ = timeout(OBSERVE_EVERY, self.host.disk.checked.notified()).await;
+            self.host.service_changed.notify_one();
+            tokio::select! {
+                biased;
+                () = self.host.disk.checked.notified() => {}
+                () = self.host.clock.tick(OBSERVE_EVERY) => {}
+            }
         }
     }
 

@@ -2,23 +2,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::message::{Class, LoadReport, Message, Principal};
+use quorate_core::message::{Class, LoadReport, Message};
 use quorate_ring::NodeId;
-use quorate_wire::Request;
-use tokio::{sync::oneshot, time::sleep};
+use tokio::time::sleep;
 
-use super::{Host, PendingResponse, Recipient};
-use crate::{net::link::Link, observe::metrics::Op};
+use super::Host;
+use crate::{net::link::Link, os::clock::until_tick};
 
 impl Host {
-    /// Reports each second when it has ended, to this node, its neighbours and the watchers. Only the
-    /// neighbours in a small cluster hear of a second without requests; others take silence for that. A
-    /// watcher reports to all.
+    /// Reports each second when it has ended, to this node, its neighbours and the watchers. A second
+    /// without requests is not reported, because peers infer it from silence. A watcher reports to all.
     pub(crate) async fn report_load(&self) {
         loop {
-            // Aim a little past the end of the second, so that a slow clock does not report it twice.
-            let left = 1_020 - self.load_time_ms() % 1_000;
-            sleep(Duration::from_millis(left)).await;
+            sleep(until_tick(self.load_time_ms(), Duration::from_secs(1))).await;
             let ended = (self.load_time_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
@@ -39,7 +35,8 @@ impl Host {
             let now = self.load_time_ms() / 1_000;
             let is_large = self.inner().node.view().is_large();
             for (peer, link, is_neighbour) in self.links_within_reach() {
-                let hears_all = is_neighbour && !is_large;
+                // In a small cluster, release 0.3.0 shows a silent neighbour as missing.
+                let hears_all = is_neighbour && !is_large && !link.is_peer_upgraded();
                 if hears_all
                     || (is_neighbour && !is_empty)
                     || is_watching
@@ -94,25 +91,5 @@ impl Host {
     pub(crate) fn member_names(&self) -> Vec<(NodeId, String)> {
         let members = self.inner().node.view().members().into_iter();
         members.map(|member| (member.id, member.name)).collect()
-    }
-
-    /// Like [`submit_request`](Self::submit_request), but the request counts as an operator's, not as load.
-    pub(crate) fn submit_as_operator(
-        self: &Arc<Self>,
-        request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
-        let (sender, answer) = oneshot::channel();
-        let id = self.drive_node(|inner, now| {
-            let id = inner.start_request(now, Recipient::Task(sender), from, request);
-            inner.open.set_metrics_op(id, Op::Admin);
-            id
-        });
-        PendingResponse {
-            write: None,
-            host: self.clone(),
-            id,
-            answer,
-        }
     }
 }

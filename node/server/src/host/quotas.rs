@@ -45,21 +45,21 @@ impl RequestQuotas {
 }
 
 impl HostState {
-    /// Passes a request to the node, remembers who gets the answer, and returns the request's id.
+    /// Passes a request to the node, and remembers who gets the answer. The metrics count it as `op`.
     pub(super) fn start_request(
         &mut self,
         now: Moment,
+        id: u64,
+        op: Op,
         recipient: Recipient,
         from: &Principal,
         request: Request,
-    ) -> u64 {
-        self.next_request += 1;
-        let id = self.next_request;
+    ) {
         let exists = |bucket: &str| self.node.view().bucket(bucket).is_some();
         let open = OpenRequest {
             recipient,
             permit: self.quotas.admit(&from.name, &request),
-            op: Op::of(&request),
+            op,
             bucket: BucketSlot::for_request(&request),
             series: self.bucket_labels.series_for(&request, exists),
             since: now.mono,
@@ -71,10 +71,9 @@ impl HostState {
             self.node
                 .record_refusal(now, RequestId(id), from, &request, &response);
             self.outgoing.push(Outgoing::Answer(open, response));
-            return id;
+            return;
         }
         self.open.insert(id, open);
         self.node.handle_request(now, RequestId(id), from, request);
-        id
     }
 }

@@ -116,11 +116,6 @@ impl OpenRequests {
         self.by_id.iter()
     }
 
-    /// Sets the kind under which the metrics count a request.
-    pub(super) fn set_metrics_op(&mut self, id: u64, op: Op) {
-        self.by_id.entry(id).and_modify(|request| request.op = op);
-    }
-
     /// True if `sender` waits for the answer to a revocation that may be its own.
     pub(super) fn has_own_revocation(&self, sender: SocketAddr) -> bool {
         self.own_revocations

@@ -8,7 +8,6 @@ use std::{
 };
 
 use quorate_wire::{CredentialId, CredentialUse};
-use tokio::time::sleep;
 
 use super::Host;
 use crate::{
@@ -81,7 +80,7 @@ impl Host {
     /// Ends the access of all whose credentials are no longer valid. Never returns.
     pub(crate) async fn run_credential_sweep(self: Arc<Self>) {
         loop {
-            sleep(SWEEP_EVERY).await;
+            self.clock.tick(SWEEP_EVERY).await;
             audit::report_suppressed();
             // A line for each of thousands of connections would overflow the log's queue.
             let mut entries = BTreeMap::new();
@@ -98,7 +97,12 @@ impl Host {
             }
             let links: Vec<_> = self.inner().links.values().cloned().collect();
             for link in links {
-                link.recheck_certificate();
+                if link
+                    .peer_certificate()
+                    .is_some_and(|peer| self.check_user(&peer).is_err())
+                {
+                    link.recheck_certificate();
+                }
             }
         }
     }

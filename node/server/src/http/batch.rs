@@ -15,7 +15,7 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
-use quorate_core::cluster::buckets::Bucket;
+use quorate_core::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
@@ -32,7 +32,6 @@ use super::{
     write_spec::{Precondition, Translated, WriteKind, WriteSpec},
 };
 use crate::{
-    host::batcher::Batcher,
     memory::{estimates::response_bytes, pool::ByteLease},
     net::{buffers::shorten_response, codec::ANSWER_PARTS},
     view::{
@@ -262,7 +261,6 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     }
     let timeout_ms = target::parse_timeout_ms(batch.timeout.as_deref())?;
     detect_disconnect(&web).await;
-    let batcher = Batcher::new(web.host.clone(), principal.clone());
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
         body: br#"{"results":["#.to_vec(),
@@ -280,11 +278,11 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             && expected_bytes < room
             && let Some(operation) = operations.next()
         {
-            let (begun, answer) = start_operation(&web, &batcher, operation, timeout_ms);
+            let (begun, answer) = start_operation(&web, &principal, operation, timeout_ms);
             expected_bytes += begun.expected_bytes;
             waiting.push_back(answer.map(|answer| (begun, answer)));
         }
-        let Some((begun, answer)) = batcher.run(waiting.next()).await else {
+        let Some((begun, answer)) = waiting.next().await else {
             break;
         };
         expected_bytes -= begun.expected_bytes;
@@ -431,7 +429,7 @@ fn error_result(error: &ErrorBody) -> (StatusCode, ResultBody<'static>) {
 /// Translates an operation. The future carries it out.
 fn start_operation(
     web: &HttpFrontend,
-    batcher: &Batcher,
+    principal: &Principal,
     operation: BatchOperation,
     timeout_ms: u32,
 ) -> (PendingOperation, impl Future<Output = Answer>) {
@@ -448,10 +446,9 @@ fn start_operation(
         expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.estimate(&valid.request)),
     };
     let answer = async move {
-        let principal = &batcher.from;
         let mut request = translated?.prepare_request(web, principal).await?;
         let _permit = web.admit(&mut request, principal).await?;
-        let pending = batcher.submit(request).await;
+        let pending = web.host.submit_request(request, principal);
         let op_id = pending.op_id();
         // A request remains without an answer only if the node stops.
         let response = web.await_response(pending).await.unwrap_or_else(|| {

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     memory::estimates::response_bytes,
+    observe::metrics::Op,
     view::size::{BucketSample, SizeView},
 };
 
@@ -120,7 +121,7 @@ impl BucketReader<'_> {
     async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
         let host = &self.web.host;
         let expected = host.buffers.sizes.estimate(&request);
-        let ask = || host.submit_as_operator(request, self.principal);
+        let ask = || host.submit_counted_as(Op::Admin, request, self.principal);
         let answer = host
             .buffers
             .read_with_reservation(&self.principal.name, expected, &host.metrics, ask)

@@ -55,7 +55,16 @@ pub(crate) fn with_remote_address<F: Future>(
     ADDRESS.scope(address, task)
 }
 
-fn remote_address() -> Option<SocketAddr> {
+/// Runs `work` for the connection of another task, whose [`remote_address`] is `address`.
+pub(crate) fn on_behalf_of(address: Option<SocketAddr>, work: impl FnOnce()) {
+    match address {
+        Some(address) => ADDRESS.sync_scope(address, work),
+        None => work(),
+    }
+}
+
+/// Returns the client's address, if the current task serves a connection.
+pub(crate) fn remote_address() -> Option<SocketAddr> {
     ADDRESS.try_with(|address| *address).ok()
 }
 

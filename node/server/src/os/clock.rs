@@ -1,9 +1,18 @@
 //! The only clock of the server. The node gets its time from here.
 
-use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
 use quorate_core::effect::api::Moment;
 use quorate_gossip::Instant;
+
+/// Ticks are this late, so that a slow clock does not see the same period end twice.
+const TICK_DELAY_MS: u64 = 20;
+
+/// Returns the time from `now_ms` until just after the next multiple of `period`, which is at least 1 ms.
+pub(crate) fn until_tick(now_ms: u64, period: Duration) -> Duration {
+    let period_ms = u64::try_from(period.as_millis()).expect("the period is short");
+    Duration::from_millis(period_ms - now_ms % period_ms + TICK_DELAY_MS)
+}
 
 /// A clock that counts from the start of the node.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +42,12 @@ impl Clock {
     pub(crate) fn mono(self) -> Instant {
         let nanos = self.start.elapsed().as_nanos();
         Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+    }
+
+    /// Sleeps until the wall clock passes a multiple of `period`. Periodic tasks use this to share their
+    /// wake-ups, which cost an idle node more than the tasks' work.
+    pub(crate) async fn tick(self, period: Duration) {
+        tokio::time::sleep(until_tick(self.now().wall_ms, period)).await;
     }
 
     /// Converts an instant of the node's clock to a tokio instant, for timers.

@@ -1,7 +1,7 @@
 //! Drives a `KeyQueue` for each key with waiting Redis commands, and passes its requests to the node.
 //!
-//! A queue has a task of its own. But the queues that a command on many keys opens share a task, which sends
-//! their requests in batches.
+//! A queue has a task of its own. But the queues that a command on many keys opens share a task, so that
+//! their requests reach the inbox together.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map},
@@ -39,7 +39,7 @@ use super::{
     quotas::{Quotas, SlowPermit, deadline, try_reserve_replies},
 };
 use crate::{
-    host::{Host, batcher::Batcher},
+    host::Host,
     memory::pool::{ByteLease, Permit, Permits},
     net::buffers::refuse_for_memory,
 };
@@ -189,24 +189,16 @@ impl KeyQueues {
         queue_key: &BucketAndKey,
         caller: &RedisCaller,
         first: Option<&ReplySender>,
-        batcher: Option<&Batcher>,
         mut request: Request,
     ) -> Result<Response, ErrorBody> {
         if let Request::Put(write) | Request::Delete(write) = &mut request {
             write.guard = Some(WriteGuard::BucketId(queue_key.2));
         }
-        // Another user's commands may have joined the queue, and must not use the opener's quotas.
-        let batcher = batcher.filter(|batcher| batcher.from.name == caller.user);
         let step =
             first.filter(|first| first.waits_until.is_some() && matches!(request, Request::Get(_)));
         loop {
             let again = step.map(|step| (step, request.clone()));
-            let answer = if let Some(batcher) = batcher {
-                let _permit = self.admit(caller).await?;
-                into_result(batcher.reserve_and_submit(request).await.ok())
-            } else {
-                self.send_request(caller, request).await
-            };
+            let answer = self.send_request(caller, request).await;
             let lacks_memory = answer
                 .as_ref()
                 .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
@@ -272,7 +264,7 @@ impl KeyQueues {
         let (answers, opened) = self.enqueue(caller, database, name, steps, watched, None);
         if let Some(opened) = opened {
             self.tasks
-                .spawn(self.clone().run_queue(opened, caller.clone(), None));
+                .spawn(self.clone().run_queue(opened, caller.clone()));
         }
         answers
     }
@@ -298,15 +290,9 @@ impl KeyQueues {
     }
 
     async fn run_queues(self: Arc<Self>, group: Vec<NewQueue>, opener: Arc<RedisCaller>) {
-        let batcher = Batcher::new(self.host.clone(), opener.principal());
-        let queues = FuturesUnordered::new();
-        for queue in group {
-            queues.push(
-                self.clone()
-                    .run_queue(queue, opener.clone(), Some(&batcher)),
-            );
-        }
-        batcher.run(queues.count()).await;
+        let run = |queue| self.clone().run_queue(queue, opener.clone());
+        let queues: FuturesUnordered<_> = group.into_iter().map(run).collect();
+        queues.count().await;
     }
 
     /// Adds a submission to its key's queue. Also returns the queue if it is new; the caller must run it.
@@ -394,7 +380,6 @@ impl KeyQueues {
         self: Arc<Self>,
         (queue_key, mut queue): NewQueue,
         opener: Arc<RedisCaller>,
-        batcher: Option<&Batcher>,
     ) {
         let mut env = Env::new(self.random());
         let mut answer = None;
@@ -460,7 +445,7 @@ impl KeyQueues {
                     let first = queue.first();
                     let caller = first.map_or(&opener, |first| &first.caller);
                     Some(
-                        self.send_for_queue(&queue_key, caller, first, batcher, request)
+                        self.send_for_queue(&queue_key, caller, first, request)
                             .await
                             .unwrap_or_else(Response::Error),
                     )

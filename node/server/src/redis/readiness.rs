@@ -40,7 +40,7 @@ use crate::{
     },
 };
 
-/// The time between two looks at the state of the node.
+/// The time between two looks at the state of a node that is not ready.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt to listen again.
 const LISTEN_AGAIN: Duration = Duration::from_secs(1);
@@ -160,7 +160,11 @@ impl Readiness {
             self.is_drained
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
             was_ready = is_ready;
-            sleep(WATCH_EVERY).await;
+            if is_ready {
+                self.host.service_changed.notified().await;
+            } else {
+                sleep(WATCH_EVERY).await;
+            }
         }
     }
 
