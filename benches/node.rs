@@ -1,0 +1,333 @@
+//! Measures the core without IO: merges, Merkle updates, the codec, and requests through three nodes.
+//!
+//! With `ITERATIONS` set, each selected benchmark repeats its work that many times per iteration. Under
+//! `--test`, which runs one iteration, an instruction counter then sees a fixed amount of work.
+
+#![allow(missing_docs, reason = "criterion generates the entry point")]
+
+use std::{env, hint::black_box, sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use criterion::{Criterion, criterion_group, criterion_main};
+use quorate_core::{
+    effect::api::{Moment, Output, RequestId},
+    message::{Message, Principal, Role, RpcId, batch, wire},
+    model::{
+        gc_epoch::GcEpoch,
+        limits::Limits,
+        versions::{ContextKey, Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate},
+    },
+    node::{Node, Options, StoredRing},
+    storage::{
+        BucketId, RecordKey,
+        format::{self, Record},
+        identity::{Identity, Incarnations},
+        trie::{Depth, Trie},
+    },
+};
+use quorate_gossip::Instant;
+use quorate_ring::{Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch};
+use quorate_store::{Durability, MemoryEngine, Worker};
+use quorate_wire::{GetRequest, Request, Response, WriteRequest, Writers};
+
+const VALUE: &[u8] = &[0x5a; 100];
+const KEYS: usize = 1_000;
+
+/// Benchmarks the work that `prepare` returns. Nothing is prepared unless the benchmark is selected.
+fn measure<T, F: FnMut() -> T>(c: &mut Criterion, name: &str, prepare: impl Fn() -> F) {
+    let repeats: u64 =
+        env::var("ITERATIONS").map_or(1, |text| text.parse().expect("ITERATIONS is a number"));
+    let mut work = None;
+    c.bench_function(name, |b| {
+        let work = work.get_or_insert_with(&prepare);
+        b.iter(|| {
+            for _ in 0..repeats {
+                black_box(work());
+            }
+        });
+    });
+}
+
+/// Returns `state` after the node `number` has overwritten it.
+fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
+    let write = VersionWrite {
+        op: OpId {
+            principal: 1,
+            id: number,
+        },
+        context: state.context(),
+        value: Some(VALUE.into()),
+        request_hash: 1,
+        content_type: None,
+        written_at_ms: 1,
+        sent_ms: None,
+        expires_at_ms: None,
+        stamp: None,
+        repeated: false,
+        now_ms: 1,
+    };
+    let mut minter = Minter::new(NodeUuid::new(number), 1, 100);
+    let Coordinated::Minted { version_set, .. } = coordinate(Some(state), &mut minter, write)
+    else {
+        panic!("a new write creates a version");
+    };
+    version_set
+}
+
+fn merges(c: &mut Criterion) {
+    let base = overwritten(&VersionSet::new(), 1);
+    let ours = overwritten(&base, 2);
+    for (name, theirs) in [
+        ("merge/equal", ours.clone()),
+        ("merge/newer", overwritten(&ours, 3)),
+        ("merge/concurrent", overwritten(&base, 3)),
+    ] {
+        measure(c, name, || {
+            || {
+                let mut merged = black_box(&ours).clone();
+                merged.merge(black_box(&theirs)).expect("the dots differ");
+                merged
+            }
+        });
+    }
+}
+
+fn merkle(c: &mut Criterion) {
+    measure(c, "merkle/update", || {
+        let mut trie = Trie::default();
+        for leaf in 0..Depth::MIN.leaves() {
+            trie.set(leaf, 1);
+        }
+        let mut token = 0_u64;
+        move || {
+            token = token.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            black_box(&mut trie).add(Depth::MIN.leaf_of(token), token);
+        }
+    });
+}
+
+fn codec(c: &mut Criterion) {
+    let key = RecordKey {
+        token: 1,
+        bucket: BucketId(1),
+        key: "user:1000".into(),
+    };
+    let record = Record::of(overwritten(&VersionSet::new(), 1));
+    let stored = format::encode(&key, &record);
+    measure(c, "codec/encode-record", || {
+        || format::encode(&key, black_box(&record))
+    });
+    measure(c, "codec/decode-record", || {
+        || format::decode(&key, black_box(&stored)).expect("it is intact")
+    });
+
+    let message = Message::Replicate {
+        id: RpcId(1),
+        epoch: RingEpoch::FIRST,
+        key,
+        record: stored,
+        gc_epoch: GcEpoch::default(),
+    };
+    for (name, count) in [("message", 1), ("batch-of-64", 64)] {
+        let messages = vec![message.clone(); count];
+        let encode = || {
+            let mut bytes = BytesMut::new();
+            batch::append(black_box(&messages), &mut bytes).expect("it fits a frame");
+            bytes.freeze()
+        };
+        measure(c, &format!("codec/encode-{name}"), || encode);
+        measure(c, &format!("codec/decode-{name}"), || {
+            let frame = wire::only_frame(&encode()).expect("it is one frame");
+            move || batch::decode_frame(black_box(&frame)).expect("it is intact")
+        });
+    }
+}
+
+/// Three nodes with in-memory stores, and one client. Messages arrive at once, and are not encoded.
+struct Cluster {
+    nodes: Vec<(NodeId, Node, Worker<MemoryEngine>)>,
+    now: Moment,
+    user: Principal,
+    writers: Writers,
+    requests: usize,
+    /// The context of each key's last put.
+    contexts: Vec<Option<Bytes>>,
+}
+
+fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
+    Options {
+        me,
+        ring: ring.clone(),
+        stored_ring: StoredRing::default(),
+        cluster: 1,
+        cluster_name: "bench".to_owned(),
+        context_key: ContextKey::new([1; 32]),
+        identity: Identity {
+            cluster: 1,
+            node: me,
+            uuid: NodeUuid::new(number.into()),
+            boot: 1,
+            starts: 1,
+            lease_start: 1,
+            lease_end: 1 << 20,
+            rebuilding: false,
+            incarnations: Incarnations::default().and(1),
+        },
+        durable_writes: true,
+        limits: Limits::default(),
+        gossip: quorate_gossip::Config::lan(),
+        seed: number,
+    }
+}
+
+impl Cluster {
+    /// Starts the nodes, and writes every key once.
+    fn loaded() -> Self {
+        let members = ["n1", "n2", "n3"].map(|name| {
+            Member::new(name, &format!("{name}:7400"), "a", 1).expect("it is well formed")
+        });
+        let partitions = Partitions::new(256).expect("a power of two");
+        let ring = Arc::new(
+            Ring::founding(members.to_vec(), partitions, 7, 3).expect("there are members"),
+        );
+        let now = Moment {
+            mono: Instant::START,
+            wall_ms: 1_750_000_000_000,
+        };
+        let nodes = members.iter().zip(1..).map(|(member, number)| {
+            let node =
+                Node::new(options(&ring, member.id, number), now).expect("nothing is stored");
+            (
+                member.id,
+                node,
+                Worker::new(MemoryEngine::new(), Durability::Sync),
+            )
+        });
+        let mut cluster = Self {
+            nodes: nodes.collect(),
+            now,
+            user: Principal::internal("bench", Role::Write),
+            writers: Writers::default(),
+            requests: 0,
+            contexts: vec![None; KEYS],
+        };
+        for _ in 0..200 {
+            cluster.pass(50);
+            cluster.settle();
+        }
+        for _ in 0..KEYS {
+            cluster.put();
+        }
+        cluster
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.now = Moment {
+            mono: self.now.mono + Duration::from_millis(ms),
+            wall_ms: self.now.wall_ms + ms,
+        };
+        for (_, node, _) in &mut self.nodes {
+            node.handle_timeout(self.now);
+        }
+    }
+
+    /// Executes outputs until no node has any, and returns the response among them.
+    fn settle(&mut self) -> Option<Response> {
+        let mut reply = None;
+        loop {
+            let mut nodes = self.nodes.iter_mut();
+            let Some((output, (from, node, store))) =
+                nodes.find_map(|it| Some((it.1.poll_output()?, it)))
+            else {
+                return reply;
+            };
+            let from = *from;
+            match output {
+                Output::Send { to, message, .. } => {
+                    let (_, peer, _) = self
+                        .nodes
+                        .iter_mut()
+                        .find(|(id, ..)| *id == to)
+                        .expect("it is a member");
+                    peer.handle_message(self.now, from, message);
+                }
+                Output::Store(command) => {
+                    for completion in store.execute([command]) {
+                        node.handle_completion(self.now, completion);
+                    }
+                }
+                Output::Reply { response, .. } => reply = Some(response),
+                Output::Connect(_) | Output::Disconnect(_) | Output::Event(_) => {}
+            }
+        }
+    }
+
+    /// Returns the number and the name of the next request's key.
+    fn next_key(&self) -> (usize, Bytes) {
+        let number = self.requests % KEYS;
+        (number, Bytes::copy_from_slice(&number.to_be_bytes()))
+    }
+
+    fn ask(&mut self, request: Request) -> Response {
+        self.requests += 1;
+        // Timers run as they would at 10,000 requests per second.
+        if self.requests.is_multiple_of(100) {
+            self.pass(10);
+        }
+        let id = RequestId(self.requests as u64);
+        self.nodes[0]
+            .1
+            .handle_request(self.now, id, &self.user, request);
+        self.settle().expect("no message is lost")
+    }
+
+    fn put(&mut self) {
+        let (number, key) = self.next_key();
+        let op_id = self
+            .writers
+            .begin(self.now.wall_ms, || self.requests as u64 + 1);
+        let context = self.contexts[number].take();
+        let response = self.ask(Request::Put(WriteRequest {
+            bucket: "default".to_owned(),
+            key,
+            value: Some(VALUE.into()),
+            context,
+            op_id: Bytes::copy_from_slice(&op_id.to_be_bytes()),
+            timeout_ms: 5_000,
+            ..WriteRequest::default()
+        }));
+        self.writers.end(op_id, Ok(&response));
+        let Response::Written(reply) = response else {
+            panic!("the put failed: {response:?}");
+        };
+        self.contexts[number] = Some(reply.context);
+    }
+
+    fn get(&mut self) {
+        let response = self.ask(Request::Get(GetRequest {
+            bucket: "default".to_owned(),
+            key: self.next_key().1,
+            timeout_ms: 5_000,
+            ..GetRequest::default()
+        }));
+        assert!(
+            matches!(&response, Response::Got(got) if got.siblings.len() == 1),
+            "{response:?}"
+        );
+    }
+}
+
+fn requests(c: &mut Criterion) {
+    for (name, request) in [
+        ("cluster/put", Cluster::put as fn(&mut Cluster)),
+        ("cluster/get", Cluster::get),
+    ] {
+        measure(c, name, || {
+            let mut cluster = Cluster::loaded();
+            move || request(&mut cluster)
+        });
+    }
+}
+
+criterion_group!(benches, merges, merkle, codec, requests);
+criterion_main!(benches);
