@@ -344,6 +344,9 @@ impl Replica {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
         }
         let from_cache = self.cache.find(&location).map(Held::Present).or_else(|| {
+            if let Job::Drop(_, unchanged) = &job {
+                return unchanged.clone().map(Held::Present);
+            }
             let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_));
             (adds_versions && self.cache.knows_absence(&location)).then_some(Held::Absent)
         });
@@ -391,9 +394,10 @@ impl Replica {
         self.done.push_back((caller, location, Done::Refused(why)));
     }
 
-    /// Empties the cache of records, because the store may no longer have them.
+    /// Empties the cache and ends all watches, because the store may have lost records.
     pub(crate) fn forget_cached(&mut self) {
         self.cache.clear();
+        self.watches = Watches::default();
     }
 
     /// Stores the pieces of the keys that are being written again, because the store may have lost them.
@@ -578,7 +582,7 @@ impl Replica {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
-            Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+            Job::Drop(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
                 Waits::No
             }
@@ -602,7 +606,7 @@ impl Replica {
             }
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
-            Job::Drop(record) => {
+            Job::Drop(record, _) => {
                 self.drop_record(tickets, entry, location, caller, &record);
                 Waits::No
             }

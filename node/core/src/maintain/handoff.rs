@@ -8,14 +8,16 @@
 //! recipient rejects the record, or the local copy or the ring changes in the meantime, the copy is
 //! kept for a later attempt. The deletions for a page share one store write.
 //!
-//! `window` limits the size and number of pages in flight.
+//! In a cleanup the owners usually have the records already, so `compare` first finds out which ones
+//! they lack. `window` limits the size and number of pages in flight.
 
+mod compare;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;
 pub(crate) mod window;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use litemap::LiteMap;
@@ -23,6 +25,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
+use self::compare::Comparison;
 use crate::{
     cluster::Cluster,
     effect::notice::{HandoffEnd, HandoffOutcome, InternalEvent, Notice},
@@ -31,10 +34,13 @@ use crate::{
         handoff::{Handoff, HandoffRecord},
     },
     model::{
+        gate::PAGE_DIGESTS,
         gc_epoch::GcEpoch,
         versions::{VersionSet, VersionVector},
     },
-    replica::{Caller, Done, Held, Job, Location, OpHandle, Refusal, hash::Hasher},
+    replica::{
+        Caller, Done, Held, Job, Location, OpHandle, Refusal, Stored, absence::Watch, hash::Hasher,
+    },
     runtime::{
         context::Cx,
         gather::Gather,
@@ -42,7 +48,7 @@ use crate::{
         operation::{Flow, Input, Operation, Reply},
         resend::Resend,
     },
-    storage::{RecordKey, format, gc_epochs::slot_of},
+    storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// A page takes no further record once it has this many bytes.
@@ -91,6 +97,9 @@ pub(crate) struct HandoffOp {
     step: HandoffStep,
     /// The number of local reads or removals that have not ended.
     open_jobs: usize,
+    /// Notes the writes since the scan that has found the records. Hints have none.
+    watch: Option<Watch>,
+    comparison: Comparison,
     receipts: Gather<Handoff, ()>,
     /// The lowest share of time that a recipient has granted.
     peer_share: u32,
@@ -101,6 +110,7 @@ pub(crate) struct HandoffOp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HandoffStep {
     Reading,
+    Comparing,
     Sending,
     Removing,
 }
@@ -111,7 +121,8 @@ struct HeldCopy {
     /// The replica deletes the copy only if it still has these bytes.
     read: HandoffRecord,
     /// What each receipt must confirm.
-    versions: VersionSet,
+    held: Held,
+    /// The nodes that must send a receipt.
     recipients: Vec<NodeId>,
     /// `None` until all receipts are in, or something else has decided.
     fate: Option<Fate>,
@@ -142,15 +153,22 @@ impl HandoffOp {
         op.spawn(cx)
     }
 
-    /// Starts the handoff of records that this node no longer owns, as a scan has read them.
-    pub(crate) fn start_for_unowned(cx: &mut Cx<'_>, records: &[HandoffRecord]) -> OpHandle {
+    /// Starts the handoff of records that this node no longer owns, as a scan under `watch` has read them.
+    pub(crate) fn start_for_unowned(
+        cx: &mut Cx<'_>,
+        records: &[HandoffRecord],
+        watch: Option<Watch>,
+    ) -> OpHandle {
         let mut op = Self::new(cx, records.iter().cloned(), None);
+        op.watch = watch;
         for copy in &mut op.copies {
-            match format::decode(&copy.read.key, &copy.read.record) {
+            match Held::decode(&copy.read.key, &copy.read.record) {
                 // The owners have its versions from the other replicas.
-                Err(_) => copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable)),
-                Ok(_) if copy.has_missed_gc(cx) => copy.fate = Some(Fate::Quarantine),
-                Ok(decoded) => copy.versions = decoded.version_set,
+                Held::Absent | Held::Unreadable => {
+                    copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable))
+                }
+                Held::Present(_) if copy.has_missed_gc(cx) => copy.fate = Some(Fate::Quarantine),
+                held @ Held::Present(_) => copy.held = held,
             }
         }
         op.spawn(cx)
@@ -164,7 +182,7 @@ impl HandoffOp {
         let handle = cx.out.new_handle();
         let copy = |read| HeldCopy {
             read,
-            versions: VersionSet::new(),
+            held: Held::Absent,
             recipients: Vec::new(),
             fate: None,
         };
@@ -174,6 +192,8 @@ impl HandoffOp {
             copies: records.map(copy).collect(),
             step: HandoffStep::Reading,
             open_jobs: 0,
+            watch: None,
+            comparison: Comparison::new(handle),
             receipts: Gather::new(handle),
             peer_share: SHARE_ALL,
             begun: cx.now.mono,
@@ -192,6 +212,9 @@ impl HandoffOp {
     /// Takes the steps that have nothing to wait for.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.step == HandoffStep::Reading && self.open_jobs == 0 {
+            self.compare(cx);
+        }
+        if self.step == HandoffStep::Comparing && self.comparison.calls.is_complete() {
             self.send(cx);
         }
         if self.step == HandoffStep::Sending && !self.awaits_receipts() {
@@ -208,7 +231,11 @@ impl HandoffOp {
         self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
     }
 
-    fn submit_jobs(&mut self, cx: &mut Cx<'_>, job: fn(&Cx<'_>, &HeldCopy) -> Option<Job>) {
+    fn submit_jobs(
+        &mut self,
+        cx: &mut Cx<'_>,
+        job: impl Fn(&mut Cx<'_>, &HeldCopy) -> Option<Job>,
+    ) {
         cx.together(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
                 if let Some(job) = job(cx, copy) {
@@ -223,11 +250,11 @@ impl HandoffOp {
         });
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>) {
-        let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
+    /// Chooses the recipients of each record, and asks them which records they have.
+    fn compare(&mut self, cx: &mut Cx<'_>) {
         for copy in self.copies.iter_mut().filter(|copy| copy.fate.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
-            let has_no_versions = copy.versions == VersionSet::new();
+            let has_no_versions = copy.held.version_set() == Some(&VersionSet::new());
             match recipients(cx.cluster, &copy.read.key, self.hint_for) {
                 None => copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted)),
                 Some(nodes) if nodes.is_empty() || has_no_versions => {
@@ -235,6 +262,31 @@ impl HandoffOp {
                 }
                 Some(nodes) => copy.recipients = nodes,
             }
+        }
+        if self.hint_for.is_none() && PAGE_DIGESTS.is_open(cx.cluster.version()) {
+            let page = self
+                .copies
+                .iter()
+                .map(|copy| (&copy.read, &copy.recipients[..]));
+            self.comparison.begin(cx, page);
+        }
+        self.begin_step(cx, HandoffStep::Comparing);
+    }
+
+    fn on_compared(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+        if let Some(confirmed) = self.comparison.on_reply(cx, reply) {
+            self.peer_share = self.peer_share.min(confirmed.share);
+            for position in confirmed.positions {
+                self.copies[position]
+                    .recipients
+                    .retain(|node| *node != confirmed.owner);
+            }
+        }
+    }
+
+    fn send(&mut self, cx: &mut Cx<'_>) {
+        let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
+        for copy in self.copies.iter().filter(|copy| copy.fate.is_none()) {
             for node in &copy.recipients {
                 let mut sent = copy.read.clone();
                 if sent.hash.is_some() {
@@ -296,9 +348,15 @@ impl HandoffOp {
         }
         self.receipts.restart();
         self.begin_step(cx, HandoffStep::Removing);
+        let watch = self.watch.take();
         self.submit_jobs(cx, |cx, copy| match copy.fate.as_ref()? {
             Fate::Keep(_) => None,
-            Fate::Delete(_) => Some(Job::Drop(copy.read.record.clone())),
+            Fate::Delete(_) => {
+                let unchanged = watch
+                    .as_ref()
+                    .and_then(|watch| copy.if_unchanged(cx, watch));
+                Some(Job::Drop(copy.read.record.clone(), unchanged))
+            }
             Fate::Quarantine => Some(cx.quarantine_job(copy.read.record.clone())),
         });
     }
@@ -311,7 +369,7 @@ impl HandoffOp {
             Done::Read(Held::Present(stored)) => {
                 copy.read.record = stored.bytes.clone();
                 copy.read.gc_epoch = cx.replica.gc_epoch(copy.read.key.token);
-                copy.versions = stored.record.version_set.clone();
+                copy.held = Held::Present(stored);
                 return;
             }
             Done::Stored { .. } => return,
@@ -365,14 +423,21 @@ impl HandoffOp {
 impl Operation for HandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         let is_sending = self.step == HandoffStep::Sending;
+        let is_comparing = self.step == HandoffStep::Comparing;
         match input {
+            Input::Reply(reply) if is_comparing => self.on_compared(cx, reply),
             Input::Reply(reply) => self.on_receipt(cx, reply),
             Input::Notice(Notice::Item(number, done)) => self.on_job_done(cx, number, done),
+            Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
+                self.comparison.calls.resend_if_due(cx)
+            }
+            Input::Timeout if is_comparing => self.send(cx),
             Input::Timeout if cx.now.mono < self.deadline => self.receipts.resend_if_due(cx),
             Input::Timeout if is_sending => self.remove_copies(cx),
             Input::Timeout => self.cancel_waiting_jobs(cx),
             // The new ring may name other recipients. A deletion goes on: the old ones have the record.
-            Input::Replan if is_sending => {
+            Input::Replan if is_comparing || is_sending => {
+                self.comparison.calls.restart();
                 for copy in &mut self.copies {
                     copy.fate = Some(Fate::Keep(HandoffOutcome::Interrupted));
                 }
@@ -383,6 +448,9 @@ impl Operation for HandoffOp {
     }
 
     fn wait(&self) -> Flow {
+        if self.step == HandoffStep::Comparing {
+            return self.comparison.calls.wait(self.deadline);
+        }
         self.receipts.wait(self.deadline)
     }
 }
@@ -395,6 +463,18 @@ impl HeldCopy {
         }
     }
 
+    /// Returns the record if the store certainly still has it as the scan has found it.
+    fn if_unchanged(&self, cx: &mut Cx<'_>, watch: &Watch) -> Option<Arc<Stored>> {
+        let Held::Present(stored) = &self.held else {
+            return None;
+        };
+        let key = &self.read.key;
+        let is_sound =
+            cx.replica.damage_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
+        (is_sound && cx.replica.watches.prove_unchanged(watch, key.store_key()))
+            .then(|| Arc::clone(stored))
+    }
+
     /// Returns what becomes of the copy after a recipient's verdict; `None` if that confirms the record.
     fn fate_after_refusal(
         &self,
@@ -403,8 +483,12 @@ impl HeldCopy {
         verdict: Verdict,
         vector: &VersionVector,
     ) -> Option<Fate> {
+        let is_confirmed = self
+            .held
+            .version_set()
+            .is_some_and(|sent| sent.is_confirmed_by(vector));
         Some(Fate::Keep(match verdict {
-            Verdict::Durable if self.versions.is_confirmed_by(vector) => return None,
+            Verdict::Durable if is_confirmed => return None,
             Verdict::Durable | Verdict::Stored => HandoffOutcome::Failed(
                 from,
                 "it has not stored all the versions that were sent".to_owned(),

@@ -124,6 +124,14 @@ pub enum RangeKind {
     },
     /// For an operator: quarantined records, as they are stored.
     Quarantine,
+    /// For a former owner: no rows, but a [`PageAnnex::Digest`] of the records that the receiver owns and the
+    /// sender does not. The receiver replies only once these records are on its disk.
+    Digest {
+        /// The sum of the hashes of the sender's records, modulo 2^64.
+        expected: u64,
+        /// The only bucket to read; `None` for all.
+        only: Option<BucketId>,
+    },
 }
 
 impl RangeKind {
@@ -135,7 +143,9 @@ impl RangeKind {
             | Self::Items { .. }
             | Self::Index(_)
             | Self::Changes(_) => Class::Data,
-            Self::Inspection | Self::Transfer { .. } | Self::Quarantine => Class::Bulk,
+            Self::Inspection | Self::Transfer { .. } | Self::Quarantine | Self::Digest { .. } => {
+                Class::Bulk
+            }
         }
     }
 }
@@ -227,6 +237,18 @@ pub enum PageAnnex {
         /// The share of its time that the source grants to background work, in thousandths.
         share: u32,
     },
+    /// The records that an owner has on disk.
+    Digest {
+        /// The hash of each record, or only their sum if that is the expected one.
+        hashes: Vec<u64>,
+        /// The share of its time that the owner grants to background work, in thousandths.
+        share: u32,
+    },
+}
+
+/// Returns the digest of the records with these hashes. The hashes are keyed, so clients cannot forge a sum.
+pub(crate) fn page_digest(hashes: impl Iterator<Item = u64>) -> u64 {
+    hashes.fold(0, u64::wrapping_add)
 }
 
 /// A record on its way to a new owner.

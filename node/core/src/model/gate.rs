@@ -53,3 +53,9 @@ pub const RESTORE: Gate = Gate::v2("restoring a backup");
 
 /// The guard in a forwarded write, and a load's confirmation that outlasts a change of its owner.
 pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on all nodes");
+
+/// The range read by which a cleanup finds out which records the owners already have.
+pub const PAGE_DIGESTS: Gate = Gate::v2("comparing digests of pages");
+
+/// The delta of a document that has only the changed fields.
+pub const FIELD_DELTAS: Gate = Gate::v2("replicating only the changed fields of a document");

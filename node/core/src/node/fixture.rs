@@ -76,7 +76,7 @@ pub(crate) struct Fixture {
     members: usize,
     disk: BTreeMap<(Table, Bytes), Bytes>,
     /// Completions that the simulated disk withholds until the test releases them.
-    held: Option<VecDeque<Completion>>,
+    pub(crate) held: Option<VecDeque<Completion>>,
     /// True while the disk has no room for a write.
     pub(crate) is_disk_full: bool,
     /// How many records of each bucket the scans have returned.
@@ -649,6 +649,7 @@ impl Fixture {
 
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
     pub(crate) fn handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
+        self.refuse_digests();
         self.take(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
             _ => None,

@@ -4,6 +4,9 @@
 //! A key is *known absent* if the scan has covered its place without finding it, and the watch has not noted
 //! it. So an earlier write is in the scan or in the watch. A later one finds the key active, and merges.
 //!
+//! Likewise, the cleanup deletes a record that its scan has found without reading it again, unless the watch
+//! has noted its key.
+//!
 //! Keys are noted by their hashes. A collision only costs a read.
 
 use std::{
@@ -117,6 +120,20 @@ impl Watches {
         let is_in_gap = gaps.iter().any(|gap| gap.overlaps(key.token, key.token));
         let is_written = watched.written.contains(&hash);
         watched.found.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap
+    }
+
+    /// True if the key has not been written since before the scan. The conditions of
+    /// [`prove_absent`](Self::prove_absent) apply.
+    pub(crate) fn prove_unchanged(&mut self, watch: &Watch, store_key: Bytes) -> bool {
+        let Some(watched) = self
+            .watched_mut(watch)
+            .filter(|watched| watched.covers(&store_key))
+        else {
+            return false;
+        };
+        let is_unchanged = !watched.written.contains(&xxh3_64(&store_key));
+        watched.passed = store_key;
+        is_unchanged
     }
 
     pub(super) fn on_write(&mut self, location: &Location, store_key: &[u8]) {

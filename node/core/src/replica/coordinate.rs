@@ -16,6 +16,7 @@ use super::{
     size::check_record_size,
 };
 use crate::{
+    model::gate::FIELD_DELTAS,
     model::versions::{
         Admission, Coordinated, OpId, VersionSet, VersionWrite,
         counter::Answer,
@@ -84,6 +85,7 @@ impl Replica {
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
         // A delta would lack the operation ids of all but the first value of a restore.
         let has_one_op = intent.restoration.is_none();
+        let omits_fields = FIELD_DELTAS.is_open(intent.cluster_version);
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
@@ -94,9 +96,13 @@ impl Replica {
                 // The owners are unlikely to include what a fallback holds.
                 let before =
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
-                let delta = before
-                    .filter(|_| has_one_op)
-                    .map(|before| version_set.since(before, &named));
+                let delta = before.filter(|_| has_one_op).map(|before| {
+                    let mut delta = version_set.since(before, &named);
+                    if omits_fields {
+                        delta.outline.omit_unchanged_fields(before);
+                    }
+                    delta
+                });
                 let count = counted_at_ms
                     .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
                 let new = encode_record(&location.key, version_set, suspect);

@@ -10,14 +10,14 @@
 
 use std::fmt;
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
     model::versions::{ContextKey, Stamp, VersionSet, codec},
     replica::Held,
-    storage::{RecordKey, trie::Depth},
+    storage::{RecordKey, format, trie::Depth},
 };
 
 const SECRET_BYTES: usize = 192;
@@ -103,6 +103,13 @@ impl Hasher {
         self.begin_non_record(0, store_key);
         self.scratch.put_slice(record);
         self.finish()
+    }
+
+    /// Like [`hash_stored_bytes`](Self::hash_stored_bytes), but ignores the Paxos vote, in which the replicas
+    /// of a strong key differ even if they agree.
+    pub(crate) fn hash_without_vote(&mut self, store_key: &Bytes, record: &Bytes) -> u64 {
+        let shared = format::without_vote(store_key, record);
+        self.hash_stored_bytes(store_key, shared.as_ref().unwrap_or(record))
     }
 
     /// Returns a hash for a damaged record. It differs on every node, so the record never compares

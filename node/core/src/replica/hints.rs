@@ -234,7 +234,7 @@ impl HintIndex {
             | Job::Accept(..)
             | Job::Propose(_)
             | Job::Recover(..)
-            | Job::Drop(_) => None,
+            | Job::Drop(..) => None,
         }
     }
 }

@@ -9,7 +9,6 @@ use quorate_ring::NodeUuid;
 
 use super::{
     Replica,
-    cache::RecordCache,
     damage::Damages,
     hints::HintIndex,
     job::{StoreWork, next_ticket},
@@ -82,7 +81,7 @@ impl Replica {
             self.entries.is_empty(),
             "no record in memory outlives a quarantine"
         );
-        self.cache = RecordCache::new(limits.recent_bytes_max);
+        self.forget_cached();
         self.hints = HintIndex::new(limits);
         self.damages = Damages::new(limits.damages_max);
         self.damaged.clear();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{ClusterVersion, NodeId, NodeUuid};
 use quorate_wire::IndexInfo;
 use smallvec::SmallVec;
 
@@ -127,7 +127,7 @@ impl Caller {
         match self {
             // An operation's job is background work if it merges a record for a range transfer, or
             // removes a record in the cleanup after a ring change.
-            Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(_) | Job::Quarantine(..)),
+            Self::Op(_) => matches!(job, Job::Merge(_) | Job::Drop(..) | Job::Quarantine(..)),
             Self::Peer(..)
             | Self::Reader(..)
             | Self::Lagging(..)
@@ -168,6 +168,8 @@ pub(crate) struct Intent {
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
     pub(crate) admission: Admission,
+    /// Decides which format the delta may have.
+    pub(crate) cluster_version: ClusterVersion,
 }
 
 impl Intent {
@@ -221,7 +223,10 @@ pub(crate) enum Job {
     },
     /// Deletes the record if it still has these bytes and no write is in progress. The caller has
     /// confirmed that the key's owners hold it. Empty bytes mean that the key must be absent.
-    Drop(Bytes),
+    ///
+    /// The decoded record is present if a [watch](super::absence) has just proved that the store still has
+    /// it. The key is then not read.
+    Drop(Bytes, Option<Arc<Stored>>),
     /// Moves the record into quarantine if it still has these bytes. The number is the current time in
     /// unix milliseconds. The record is so old that tombstones of its key may have been collected
     /// since, so no node would merge it.
@@ -425,7 +430,7 @@ impl ActiveKey {
         }
         match (job, self.latest.version_set()) {
             (Job::ReadDurable | Job::Unindex(..), _) => true,
-            (Job::Drop(record), _) => self.latest.bytes() != Some(record),
+            (Job::Drop(record, _), _) => self.latest.bytes() != Some(record),
             (Job::Merge(merge) | Job::MergeSynced(merge), Some(held)) => {
                 held.includes(&merge.incoming)
             }
@@ -515,7 +520,7 @@ impl Job {
             | Self::ReadDurable
             | Self::ReadLatest
             | Self::Expire { .. }
-            | Self::Drop(_)
+            | Self::Drop(..)
             | Self::Quarantine(..)
             | Self::Remove
             | Self::Promise(_)

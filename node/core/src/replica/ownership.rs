@@ -13,6 +13,7 @@ use quorate_wire::QuarantineReason;
 use super::{
     Replica,
     held::Held,
+    hints::sync_marker,
     job::{ActiveKey, Caller, Job, Refusal},
     location::Location,
 };
@@ -41,11 +42,19 @@ impl Replica {
             .take_while(|(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, _)| !location.is_hint());
         own.any(|(_, entry)| {
-            let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(_) | Job::Quarantine(..));
+            let removes = |(_, job): &(_, Job)| matches!(job, Job::Drop(..) | Job::Quarantine(..));
             let mut writes = entry.writes.iter();
             entry.queue.iter().any(removes)
                 || writes.any(|write| matches!(write.state, Held::Absent))
         })
+    }
+
+    /// Returns a write that syncs the store, unless all that a scan of these tokens has just seen is on disk.
+    pub(crate) fn sync_after_scan(&self, tokens: RangeInclusive<u64>) -> Option<Write> {
+        let mut active = self.active_durable_states(tokens);
+        let is_synced =
+            self.durable_writes && !active.any(|(key, _)| self.has_write_in_flight(key));
+        (!is_synced).then(sync_marker)
     }
 
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.

@@ -380,6 +380,7 @@ impl WriteOp {
             restoration: write.restoration.clone(),
             base,
             gc_epoch,
+            cluster_version: cx.cluster.version(),
             admission: Admission {
                 precondition: write.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,

@@ -56,6 +56,8 @@ const MODE_LWW: u8 = 0x10;
 const MODE_STRONG: u8 = 0x20;
 const MODE_COUNTER: u8 = 0x30;
 const MODE_DOCUMENT: u8 = 0x40;
+/// The changed fields of a document. Only a delta may have this mode.
+const MODE_PARTIAL_DOCUMENT: u8 = 0x50;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next piece.
@@ -156,6 +158,15 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
 #[must_use]
 pub fn is_delta(bytes: &[u8]) -> bool {
     bytes.get(2).is_some_and(|flags| flags & FLAG_DELTA != 0)
+}
+
+/// Encodes a record again without its Paxos vote. Returns `None` if it has no vote, or is corrupt.
+pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
+    bytes.get(2).filter(|flags| *flags & FLAG_VOTE != 0)?;
+    let key = RecordKey::parse(store_key)?;
+    let mut record = decode(&key, bytes).ok()?;
+    record.vote = None;
+    Some(encode(&key, &record))
 }
 
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
@@ -339,7 +350,9 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 
         }
         ModeState::Document(state) => {
             document::put(out, state, vector);
-            MODE_DOCUMENT
+            state
+                .omitted
+                .map_or(MODE_DOCUMENT, |_| MODE_PARTIAL_DOCUMENT)
         }
     }
 }
@@ -360,7 +373,10 @@ fn read_mode(
             state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
         },
         MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),
-        MODE_DOCUMENT => ModeState::Document(document::read(reader, record, vector)?.into()),
+        MODE_DOCUMENT | MODE_PARTIAL_DOCUMENT => {
+            let is_partial = code == MODE_PARTIAL_DOCUMENT;
+            ModeState::Document(document::read(reader, record, vector, is_partial)?.into())
+        }
         _ => return Err(Malformed),
     })
 }
@@ -504,6 +520,7 @@ pub fn decode_with_base(
         .then(|| strong::read_vote(&mut reader))
         .transpose()?;
     let base = match flags & FLAG_DELTA {
+        0 if flags & MODE_MASK == MODE_PARTIAL_DOCUMENT => return Err(CorruptRecord::Malformed),
         0 => VersionVector::new(),
         _ => Some(reader.version_vector()?)
             .filter(|base| !base.is_empty())

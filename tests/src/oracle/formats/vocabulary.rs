@@ -28,7 +28,9 @@ pub(crate) fn check_value(value: &impl Serialize) -> Result<(), String> {
 
 /// True if the bytes begin like a record of a later format than the previous release's.
 pub(super) fn is_new_record(bytes: &[u8]) -> bool {
+    // Modes 5 and above are new, and so far occur only in deltas (flag 8).
     matches!(bytes, [b'Q', 3, ..])
+        || matches!(bytes, [b'Q', 2, flags, ..] if flags & 0x70 >= 0x50 && flags & 8 != 0)
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -6,8 +6,10 @@
 )]
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Placement, Token};
 use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};
+
+mod digests;
 
 use super::record_hash;
 use crate::{
@@ -45,6 +47,7 @@ fn holder() -> (Fixture, ClusterConfig, Vec<String>) {
 }
 
 fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
+    fixture.refuse_digests();
     fixture.take(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
@@ -158,8 +161,15 @@ fn an_owner_stores_a_page_in_one_write() {
 }
 
 #[test]
-fn a_cleanup_pipelines_hashes_and_sends_only_the_values_that_an_owner_lacks() {
-    let mut fixture = former_owner(&"v".repeat(3_000));
+fn before_finalizing_a_cleanup_pipelines_hashes_and_sends_only_the_values_that_an_owner_lacks() {
+    let (mut fixture, _, keys) = holder();
+    let mut config = fixture.config();
+    config.version = ClusterVersion::V1;
+    fixture.node.shared.cluster.config = config.clone().into();
+    for key in &keys {
+        fixture.plant(key, fixture.record(key, &"v".repeat(3_000)));
+    }
+    fixture.adopt(&settled(&config, &[1, 2, 3, 4]));
     let pages = take_pages(&mut fixture);
     assert_eq!(pages.len(), 9);
     for (owner, (id, records)) in pages {

@@ -23,8 +23,8 @@ use crate::{
     },
     maintain::handoff::{HandoffOp, PAGE_BYTES, record_hash, window::Window},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-    model::key::successor,
-    replica::{Location, OpHandle},
+    model::{gate::PAGE_DIGESTS, key::successor},
+    replica::{Location, OpHandle, absence::Watch},
     runtime::{
         context::Cx,
         governor::{PageWork, SHARE_ALL},
@@ -37,13 +37,13 @@ use crate::{
         gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEAN_KEY,
-        scan::token_of,
+        scan::{StoreRange, token_of},
     },
 };
 
 /// Maximum number of index entries that are deleted at once.
 const ENTRIES_MAX: usize = 64;
-/// The owners mostly have the records. One of this size is first sent as its hash, which costs them a read.
+/// Until [`PAGE_DIGESTS`] opens, a record of this size is first sent as its hash, which costs the owners a read.
 const HASHED_BYTES_MIN: usize = 512;
 /// Reading this many records costs as much as moving one.
 const READS_PER_MOVE: usize = 4;
@@ -62,6 +62,8 @@ pub(crate) struct Cleanup {
     scan: Option<CleanupScan>,
     /// The records that wait for a page.
     backlog: VecDeque<HandoffRecord>,
+    /// The watch of the latest scan of records. It covers no record of an earlier scan.
+    watch: Option<Watch>,
     pages: BTreeMap<OpHandle, Vec<HandoffRecord>>,
     window: Window,
     /// `None` until the pass has found a record.
@@ -86,6 +88,7 @@ impl Cleanup {
             cursor: Some(Bytes::from_static(&[0])),
             scan: None,
             backlog: VecDeque::new(),
+            watch: None,
             pages: BTreeMap::new(),
             meter: None,
             window: Window::new(),
@@ -132,6 +135,11 @@ impl Cleanup {
         }
         if let Some(start) = self.cursor.take() {
             let ticket = cx.out.new_ticket();
+            let keys = StoreRange {
+                start: start.clone(),
+                end: Bytes::new(),
+            };
+            self.watch = (self.table == Table::Objects).then(|| cx.replica.watch(keys));
             let bounds = Bounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, PAGE_BYTES);
             cx.out.scan(
                 Purpose::Cleanup,
@@ -173,8 +181,10 @@ impl Cleanup {
             bytes += next.record.len();
             page.push(next);
         }
-        self.pages
-            .insert(HandoffOp::start_for_unowned(cx, &page), page);
+        self.pages.insert(
+            HandoffOp::start_for_unowned(cx, &page, self.watch.clone()),
+            page,
+        );
     }
 
     fn pause_until(&mut self, until: Instant) {
@@ -209,6 +219,14 @@ impl Cleanup {
         if self.table == Table::Index {
             return self.delete_index_entries(cx, page);
         }
+        if let Some(watch) = &self.watch {
+            let covered = StoreRange {
+                end: self.cursor.clone().unwrap_or_default(),
+                ..StoreRange::default()
+            };
+            cx.replica.watches.on_watch_scanned(watch, &covered, &page);
+        }
+        let sends_hashes = !PAGE_DIGESTS.is_open(cx.cluster.version());
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
             let Some(key) = RecordKey::parse(&store_key) else {
@@ -224,7 +242,7 @@ impl Cleanup {
                     .get_or_insert_with(|| Meter::new(now, 0, reached));
                 meter.advance(now, record.len() as u64, reached);
                 let gc_epoch = scan.gc_epochs.of(slot_of(key.token));
-                let hash = (record.len() >= HASHED_BYTES_MIN)
+                let hash = (sends_hashes && record.len() >= HASHED_BYTES_MIN)
                     .then(|| record_hash(cx.cluster, &key, &record));
                 self.backlog.push_back(HandoffRecord {
                     key,

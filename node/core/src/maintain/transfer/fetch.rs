@@ -192,7 +192,7 @@ impl Fetcher {
                 window.held.extend(records.iter().map(|(key, record)| {
                     (
                         key.clone(),
-                        hasher.hash_stored_bytes(key, record),
+                        hasher.hash_without_vote(key, record),
                         record.len(),
                     )
                 }));

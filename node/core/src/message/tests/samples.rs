@@ -131,6 +131,10 @@ fn range_reads() -> Vec<Message> {
             prefix: KEY,
             values: true,
         },
+        RangeKind::Digest {
+            expected: 7,
+            only: Some(bucket),
+        },
     ];
     let mut reads = kinds.map(|kind| {
         ReadRange::new(
@@ -191,6 +195,10 @@ fn range_pages() -> Vec<Message> {
         }),
         page(PageAnnex::Transfer {
             gc_epochs: vec![(3, GcEpoch::new(9))],
+            share: 500,
+        }),
+        page(PageAnnex::Digest {
+            hashes: vec![7],
             share: 500,
         }),
         Err(PageRefusal::Busy),

@@ -136,7 +136,7 @@ impl VersionSet {
         match &mut self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => self.complete_values(base, local),
             ModeState::Counter(_) => false,
-            ModeState::Document(_) => self.is_document_delta_for(base, local),
+            ModeState::Document(_) => self.complete_document(base, local),
             ModeState::Strong { state, .. } => state.rebuild_from_delta(base, local),
         }
     }

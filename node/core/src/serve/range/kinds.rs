@@ -147,6 +147,10 @@ impl ScanRules {
                     cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
                 )
             },
+            RangeKind::Digest { only, .. } => Self {
+                bucket: *only,
+                ..one_scan(ReadPool::Transfers, rows, PAGE_BYTES)
+            },
             RangeKind::Inspection => inspection,
             RangeKind::Quarantine => Self {
                 table: Table::Meta,
@@ -176,6 +180,8 @@ pub(super) fn check_complete(
     let refusal = match &request.kind {
         // These callers want whatever the disk has.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
+        // The reply is a receipt. A missing record is merely not confirmed.
+        RangeKind::Digest { .. } => (!cx.may_acknowledge()).then_some(PageRefusal::Incomplete),
         _ if !cx.replica.counts_for_reads() => Some(PageRefusal::Incomplete),
         RangeKind::Keys { .. } | RangeKind::Records { .. } | RangeKind::Items { .. }
             if has_gap(cx, bucket, &request.keys.tokens()) =>
@@ -233,6 +239,10 @@ pub(super) fn page_metadata(
             sources.logs,
             log,
         )?)),
+        RangeKind::Digest { .. } => Some(PageAnnex::Digest {
+            hashes: Vec::new(),
+            share: 0,
+        }),
         RangeKind::Inspection => Some(PageAnnex::Inspection {
             bytes: 0,
             unlisted: None,
@@ -316,11 +326,19 @@ impl<'a> Projection<'a> {
             }
             RangeKind::Transfer { held, unwanted, .. } => {
                 let is_held = !held.is_empty()
-                    && held.contains(&self.hasher(cx).hash_stored_bytes(store_key, value));
+                    && held.contains(&self.hasher(cx).hash_without_vote(store_key, value));
                 if is_held || !self.may_transfer(cx, unwanted, &record_key()?, value) {
                     return None;
                 }
                 row.record = value.clone();
+            }
+            RangeKind::Digest { .. } => {
+                let key = record_key()?;
+                let has_moved =
+                    cx.cluster.is_owned_here(&key) && !cx.cluster.is_owned_by(self.receiver, &key);
+                row.digest = Some(self.hasher(cx).hash_without_vote(store_key, value));
+                // Only the hash goes into the annex, so the row needs no key.
+                return has_moved.then_some(row);
             }
             RangeKind::Quarantine => row.record = value.clone(),
         }

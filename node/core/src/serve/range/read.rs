@@ -8,7 +8,9 @@ use quorate_ring::NodeId;
 
 use super::kinds::{self, PageSources, Projection, ScanRules};
 use crate::{
-    message::range::{PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange},
+    message::range::{
+        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange, page_digest,
+    },
     model::key::successor,
     runtime::context::Cx,
     serve::feed::log_page,
@@ -177,6 +179,15 @@ impl PageRead {
                 }
             }
             Some(PageAnnex::Transfer { share, .. }) => *share = cx.governor.grant_share_to_peer(),
+            Some(PageAnnex::Digest { hashes, share }) => {
+                *share = cx.governor.grant_share_to_peer();
+                hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
+                let digest = page_digest(hashes.iter().copied());
+                if matches!(self.request.kind, RangeKind::Digest { expected, .. } if expected == digest)
+                {
+                    *hashes = vec![digest];
+                }
+            }
             Some(PageAnnex::Log(_)) | None => {}
         }
         self.page

@@ -14,7 +14,7 @@ use super::{
     read::{NextScan, PageRead},
 };
 use crate::{
-    effect::outbox::Purpose,
+    effect::outbox::{Continuation, Purpose},
     message::{
         Message, RpcId,
         range::{PageRefusal, RangeKind, ReadRange},
@@ -126,15 +126,20 @@ impl PageServer {
             self.reads.insert(ticket, (caller, read));
         } else {
             let class = read.request.kind.class();
+            // The caller deletes the records that a digest confirms.
+            let is_receipt = next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. });
+            let tokens = read.request.keys.tokens();
             let page = Box::new(next.map(|_| read.finish(cx)));
-            cx.out.send(
-                caller.from,
-                class,
-                Message::RangePage {
-                    id: caller.id,
-                    page,
-                },
-            );
+            let reply = Message::RangePage {
+                id: caller.id,
+                page,
+            };
+            if is_receipt && let Some(sync) = cx.replica.sync_after_scan(tokens) {
+                cx.out
+                    .persist(vec![sync], Continuation::Send(caller.from, Box::new(reply)));
+            } else {
+                cx.out.send(caller.from, class, reply);
+            }
         }
     }
 }

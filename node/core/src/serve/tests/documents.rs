@@ -102,3 +102,39 @@ fn no_flags_raise_the_limits_except_for_the_restore_of_0_3_0_before_finalizing()
         assert_eq!(fixture.code(restore), code);
     }
 }
+
+#[test]
+fn a_patch_sends_only_its_fields_once_the_upgrade_is_finalized() {
+    let fields: Vec<_> = (0..500).map(|n| format!(r#""field{n}":0"#)).collect();
+    for (version, ttl_ms, expected) in [
+        (ClusterVersion::V1, None, 5_000..10_000),
+        (ClusterVersion::V2, None, 1..250),
+        (ClusterVersion::V2, Some(60_000), 1..250),
+    ] {
+        let mut fixture = with_bucket("document");
+        let mut config = fixture.config();
+        config.version = version;
+        fixture.node.shared.cluster.config = config.into();
+        write(&mut fixture, "", |write| {
+            write.value = Some(format!("{{{}}}", fields.join(",")).into());
+        });
+        agree_on_gets(&mut fixture);
+        fixture.pass(5);
+        fixture.copies();
+        write(&mut fixture, r#"{"field1":1,"field2":null}"#, |write| {
+            write.ttl_ms = ttl_ms;
+        });
+        agree_on_gets(&mut fixture);
+        let sizes = fixture.take(|message| {
+            let Message::Replicate { record, .. } = message else {
+                return None;
+            };
+            Some(record.len())
+        });
+        assert_eq!(sizes.len(), 2);
+        assert!(
+            sizes.iter().all(|(_, size)| expected.contains(size)),
+            "{sizes:?}"
+        );
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! document: time of the last delete | root field
+//! partial:  hash of the whole document u64 | expiry of the omitted entries | document
 //! field:    name | 2 * entries + has children | entries | (count | children)?
 //! entry:    flags | source? | expiry? | text? | (count | hidden tags u64)?
 //! source:   index of the actor in the vector | distance below its counter | tag u64 | difference of dates
@@ -17,7 +18,7 @@ use crate::model::{
         Dot, VersionVector,
         codec::{self, Malformed, Reader},
         mode::document::{
-            state::{Content, Document, Entry, Expiry, Field, Source, Tag},
+            state::{Content, Document, Entry, Expiry, Field, Omitted, Source, Tag},
             view::Size,
         },
     },
@@ -40,6 +41,10 @@ pub(super) fn estimated_overhead(document: &Document) -> usize {
 }
 
 pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVector) {
+    if let Some(omitted) = document.omitted {
+        out.put_u64_le(omitted.hash);
+        put_expiry(out, omitted.expiry);
+    }
     codec::put_varint(out, document.deleted_at_ms);
     let mut coder = Coder::new(vector);
     document.root.for_each_field(&mut |field| {
@@ -60,12 +65,39 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
     record: &Bytes,
     vector: &VersionVector,
+    is_partial: bool,
 ) -> Result<Document, Malformed> {
+    let omitted = if is_partial {
+        Some(Omitted {
+            hash: u64::from_le_bytes(reader.array()?),
+            expiry: read_expiry(reader)?,
+        })
+    } else {
+        None
+    };
     let deleted_at_ms = reader.varint()?;
-    let root = Coder::new(vector).read_field(reader, record, 0)?;
+    let mut coder = Coder {
+        is_partial,
+        ..Coder::new(vector)
+    };
+    let root = coder.read_field(reader, record, 0)?;
     Ok(Document {
         root,
         deleted_at_ms,
+        omitted,
+    })
+}
+
+fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
+    codec::put_varint(out, expiry.set_at_ms);
+    // So "never" takes one byte.
+    codec::put_varint(out, expiry.end_ms.wrapping_add(1));
+}
+
+fn read_expiry(reader: &mut Reader<'_>) -> Result<Expiry, Malformed> {
+    Ok(Expiry {
+        set_at_ms: reader.varint()?,
+        end_ms: reader.varint()?.wrapping_sub(1),
     })
 }
 
@@ -84,6 +116,8 @@ struct Coder<'a> {
     vector: &'a VersionVector,
     source: Option<Source>,
     expiry: Expiry,
+    /// True if a field may be empty, which stands for its removal.
+    is_partial: bool,
 }
 
 impl<'a> Coder<'a> {
@@ -92,6 +126,7 @@ impl<'a> Coder<'a> {
             vector,
             source: None,
             expiry: Expiry::UNSET,
+            is_partial: false,
         }
     }
 
@@ -132,9 +167,7 @@ impl<'a> Coder<'a> {
             codec::put_signed(out, date_ms.wrapping_sub(previous_ms).cast_signed());
         }
         if flags & HAS_EXPIRY != 0 {
-            codec::put_varint(out, entry.expiry.set_at_ms);
-            // So "never" takes one byte.
-            codec::put_varint(out, entry.expiry.end_ms.wrapping_add(1));
+            put_expiry(out, entry.expiry);
         }
         if let Content::Leaf(text) = &entry.content {
             put_text(out, text);
@@ -160,7 +193,7 @@ impl<'a> Coder<'a> {
             field.entries.push(self.read_entry(reader, record)?);
         }
         if shape % 2 == 1 {
-            let count = reader.count(3)?;
+            let count = reader.count(2)?;
             if count == 0 || depth > DEPTH_MAX {
                 return Err(Malformed);
             }
@@ -172,7 +205,7 @@ impl<'a> Coder<'a> {
             }
         }
         let is_valid = str::from_utf8(&field.name).is_ok()
-            && (depth == 0 || !field.is_empty())
+            && (depth == 0 || self.is_partial || !field.is_empty())
             && field
                 .entries
                 .is_sorted_by(|a, b| a.source.dot < b.source.dot)
@@ -188,10 +221,7 @@ impl<'a> Coder<'a> {
         };
         let expiry = match flags & HAS_EXPIRY {
             0 => self.expiry,
-            _ => Expiry {
-                set_at_ms: reader.varint()?,
-                end_ms: reader.varint()?.wrapping_sub(1),
-            },
+            _ => read_expiry(reader)?,
         };
         let content = match flags & !(IS_RESERVE | HAS_SOURCE | HAS_EXPIRY | HIDES) {
             OBJECT => Content::Object,

@@ -9,8 +9,10 @@
 //! | `state` | the tree of fields, and its merge |
 //! | `view` | what a reader sees: the JSON text, the conflicts, the expiry |
 //! | `write`, `edit` | what a write does to the record, and to its fields |
+//! | `delta` | what a write sends to the other replicas |
 //! | `hashes` | what a context remembers of the fields |
 
+mod delta;
 pub(crate) mod edit;
 pub(crate) mod hashes;
 pub(crate) mod state;
@@ -41,7 +43,6 @@ use crate::model::{
         context::Context,
         dot::{Actor, Dot, OpId},
         version_set::{ModeState, Sibling, VersionSet},
-        version_vector::VersionVector,
     },
 };
 
@@ -342,6 +343,13 @@ impl VersionSet {
     }
 
     fn merge_fields(&mut self, other: &Self, their_document: &Document) -> bool {
+        assert!(
+            self.document()
+                .into_iter()
+                .chain([their_document])
+                .all(|one| one.omitted.is_none()),
+            "a partial document is completed before it is merged"
+        );
         let theirs = Knowledge {
             vector: &other.vector,
             tags: other.tags_against(self),
@@ -356,6 +364,7 @@ impl VersionSet {
         let Document {
             root,
             deleted_at_ms,
+            ..
         } = Arc::make_mut(&mut document);
         changed |= root.merge(&ours, &their_document.root, &theirs);
         changed |= *deleted_at_ms < their_document.deleted_at_ms;
@@ -366,15 +375,6 @@ impl VersionSet {
             self.mode = ModeState::Document(document);
         }
         changed
-    }
-
-    /// True if `local` can merge this delta, which has all fields but only the new operation id. An entry
-    /// that the sender has not seen may be a copy, and only the whole list of ids tells that.
-    pub(super) fn is_document_delta_for(&self, base: &VersionVector, local: &Self) -> bool {
-        local.vector.dominates(base)
-            && !local
-                .rules()
-                .has_dot(local, &|dot| !self.vector.covers(dot))
     }
 
     pub(super) fn expire_document(&mut self, before_ms: u64) -> bool {

@@ -121,6 +121,17 @@ pub struct Document {
     pub(crate) root: Field,
     /// When the last delete was applied, in unix milliseconds; zero if never.
     pub(crate) deleted_at_ms: u64,
+    /// Present only in a [delta](super::delta) whose `root` has just the changed fields.
+    pub(crate) omitted: Option<Omitted>,
+}
+
+/// What a replica needs to fill in the fields that a delta omits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Omitted {
+    /// The hash of all entries of the whole document.
+    pub(crate) hash: u64,
+    /// The expiry of the omitted entries. A write with a ttl changes it in every field.
+    pub(crate) expiry: Expiry,
 }
 
 /// The writes that one side of a merge has seen.
@@ -151,7 +162,7 @@ impl Field {
         str::from_utf8(&self.name).unwrap_or_default()
     }
 
-    fn position(&self, name: &[u8]) -> Result<usize, usize> {
+    pub(super) fn position(&self, name: &[u8]) -> Result<usize, usize> {
         self.children
             .binary_search_by(|child| child.name[..].cmp(name))
     }
@@ -212,7 +223,13 @@ impl Field {
     ) -> bool {
         let mut changed =
             self.entries != other.entries && self.merge_entries(ours, &other.entries, theirs);
-        self.add_children(other.children.iter().map(|child| &child.name[..]));
+        let names = other.children.iter().map(|child| &child.name[..]);
+        if !names
+            .clone()
+            .eq(self.children.iter().map(|child| &child.name[..]))
+        {
+            self.add_children(names);
+        }
         let mut others = other.children.iter().peekable();
         let absent = Self::default();
         self.children.retain_mut(|child| {

@@ -107,8 +107,28 @@ impl Replicas {
             assert_eq!(outcome, Coordinated::AlreadyApplied);
             return Ok(false);
         };
+        self.check_delta(at, &version_set);
         self.states[at] = version_set;
         Ok(true)
+    }
+
+    /// Each replica rebuilds the writer's document from the delta, or refuses it. The base never refuses.
+    fn check_delta(&self, at: usize, after: &VersionSet) {
+        let before = &self.states[at];
+        let mut delta = after.since(before, &[]);
+        delta.outline.omit_unchanged_fields(before);
+        let Some(bytes) = format::encode_delta(&key(), delta, 1 << 30) else {
+            return;
+        };
+        assert!(format::decode(&key(), &bytes).is_err());
+        for local in &self.states {
+            let (mut sent, base) = format::decode_with_base(&key(), &bytes).unwrap();
+            if sent.version_set.complete(&base, Some(local)) {
+                assert_eq!(sent.version_set.mode, after.mode);
+            } else {
+                assert_ne!(local, before);
+            }
+        }
     }
 
     pub(super) fn write(&mut self, at: usize, request: &Request) {

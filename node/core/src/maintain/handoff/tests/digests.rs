@@ -1,0 +1,162 @@
+//! The comparison of digests, on both sides.
+
+use super::*;
+use crate::{
+    message::range::{PageAnnex, RangeKind, RangePage, ReadRange},
+    node::fixture::ranges::SentRead,
+    replica::{Caller, Job, OpHandle},
+    storage::{Command, RecordKey, scan::StoreRange},
+};
+
+fn reply(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: Option<Bytes>) {
+    let annex = Some(PageAnnex::Digest {
+        hashes,
+        share: 1_000,
+    });
+    fixture.send_page(
+        read,
+        Ok(RangePage {
+            rows: Vec::new(),
+            stop,
+            annex,
+        }),
+    );
+}
+
+fn agree(fixture: &mut Fixture, reads: &[SentRead]) {
+    for read in reads {
+        let RangeKind::Digest { expected, .. } = read.request.kind else {
+            panic!("{read:?} is no digest");
+        };
+        reply(fixture, read, vec![expected], None);
+    }
+}
+
+fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
+    let cluster = &fixture.node.shared.cluster;
+    let hash = |(key, record): (Bytes, Bytes)| {
+        record_hash(cluster, &RecordKey::parse(&key).unwrap(), &record)
+    };
+    fixture
+        .table(Table::Objects)
+        .into_iter()
+        .map(hash)
+        .collect()
+}
+
+#[test]
+fn a_page_that_all_owners_have_is_neither_sent_nor_read_again() {
+    let mut fixture = former_owner("value");
+    let reads = fixture.range_reads();
+    assert_eq!(reads.len(), 3);
+    fixture.store_log = Some(Vec::new());
+    agree(&mut fixture, &reads[..2]);
+    assert_eq!(fixture.table(Table::Objects).len(), 200);
+    agree(&mut fixture, &reads[2..]);
+    assert_eq!(fixture.table(Table::Objects), []);
+    assert_eq!(fixture.handoffs(), []);
+    assert!(matches!(
+        fixture.store_log.unwrap()[..],
+        [Command::Write { .. }]
+    ));
+}
+
+#[test]
+fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
+    let mut fixture = former_owner("value");
+    let reads = fixture.range_reads();
+    agree(&mut fixture, &reads[1..]);
+    let mut hashes = stored_hashes(&fixture);
+    hashes[7] ^= 1;
+    reply(&mut fixture, &reads[0], hashes, None);
+    let [(owner, (id, records))] = take_pages(&mut fixture).try_into().unwrap();
+    assert_eq!((owner, records.len()), (reads[0].to, 1));
+    let differing = fixture.table(Table::Objects).remove(7);
+    answer(&mut fixture, owner, id, vec![Verdict::Stored]);
+    assert_eq!(fixture.table(Table::Objects), [differing]);
+}
+
+#[test]
+fn a_scan_that_stops_early_continues_with_the_next_partition() {
+    let mut fixture = former_owner("value");
+    let reads = fixture.range_reads();
+    agree(&mut fixture, &reads[1..]);
+    let stop = reads[0].request.keys.start.clone();
+    reply(&mut fixture, &reads[0], Vec::new(), Some(stop));
+    let rest = fixture.range_reads();
+    agree(&mut fixture, &rest);
+    let skipped = fixture
+        .table(Table::Objects)
+        .partition_point(|(key, _)| *key < rest[0].request.keys.start);
+    let [(_, (_, records))] = take_pages(&mut fixture).try_into().unwrap();
+    assert_eq!(records.len(), skipped);
+}
+
+#[test]
+fn no_digest_crosses_a_ring_change() {
+    let mut fixture = former_owner("value");
+    let reads = fixture.range_reads();
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
+    agree(&mut fixture, &reads);
+    assert_eq!(fixture.table(Table::Objects).len(), 200);
+}
+
+fn replicate(fixture: &mut Fixture, key: RecordKey) {
+    let versions = put(None, &mut minter(8), 8, &[], Some("late"));
+    let message = Message::Replicate {
+        id: RpcId(2),
+        epoch: fixture.config().epoch,
+        record: crate::node::fixture::record(&key, versions),
+        key,
+        gc_epoch: GcEpoch::ZERO,
+    };
+    fixture.hear(3, message);
+}
+
+#[test]
+fn a_record_that_is_written_after_the_scan_stays() {
+    let mut fixture = former_owner("value");
+    let reads = fixture.range_reads();
+    let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
+    replicate(&mut fixture, key.clone());
+    // Bulk work takes the record out of the cache, so that only the watch knows of the write.
+    fixture
+        .node
+        .shared
+        .cx()
+        .submit_for(Caller::Item(OpHandle(0), 0), &key, Job::ReadLatest);
+    agree(&mut fixture, &reads);
+    assert_eq!(fixture.table(Table::Objects).len(), 1);
+}
+
+#[test]
+fn an_owner_confirms_only_what_has_moved_to_it_and_is_synced() {
+    let mut fixture = Fixture::new(5);
+    let moved =
+        fixture.key_with(|_, owners| owners.contains(&node(1)) && !owners.contains(&node(2)));
+    fixture.hold_disk();
+    let key = fixture.record_key(&moved);
+    replicate(&mut fixture, key);
+    let hashes = stored_hashes(&fixture);
+    let foreign = fixture.key(false);
+    fixture.plant(&foreign, fixture.record(&foreign, "value"));
+    let kind = RangeKind::Digest {
+        expected: 0,
+        only: None,
+    };
+    // The scan overtakes the write.
+    let held = fixture.held.replace(<_>::default()).unwrap();
+    fixture.read_range(2, &ReadRange::new(kind, StoreRange::default(), 10));
+    fixture.held.as_mut().unwrap().extend(held);
+    fixture.release_one();
+    assert_eq!(fixture.pages(), []);
+    fixture.release_disk();
+    let annex = fixture.pages().remove(0).unwrap().annex;
+    assert_eq!(
+        annex,
+        Some(PageAnnex::Digest {
+            hashes,
+            share: 1_000
+        })
+    );
+}

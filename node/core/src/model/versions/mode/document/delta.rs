@@ -1,0 +1,119 @@
+//! Deltas of documents, which have only the fields that a write has changed.
+//!
+//! A changed field carries all its entries, and a removed field has none. Such a partial document is never
+//! merged, because that would delete the omitted fields. The replica first applies the changes to a copy of
+//! its own document, and accepts the result only if it has the hash of the sender's.
+
+use super::{
+    state::{Document, Entry, Expiry, Field, Omitted},
+    view::View,
+};
+use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};
+
+impl VersionSet {
+    /// Reduces the outline of a delta to the fields that differ from `before`. Does nothing unless both
+    /// states are documents with a value.
+    pub(crate) fn omit_unchanged_fields(&mut self, before: &Self) {
+        let (Some((new, hash)), Some((old, _))) = (self.live_document(), before.live_document())
+        else {
+            return;
+        };
+        let expiry = View::of(new).expiry().unwrap_or(Expiry::UNSET);
+        let Some(root) = changes(&old.root, &new.root, expiry) else {
+            return;
+        };
+        let partial = Document {
+            root,
+            deleted_at_ms: new.deleted_at_ms,
+            omitted: Some(Omitted { hash, expiry }),
+        };
+        self.set_document(partial.into());
+    }
+
+    /// Takes the fields that this outline omits from `local`. False if `local` cannot merge the delta.
+    pub(in crate::model::versions::mode) fn complete_document(
+        &mut self,
+        base: &VersionVector,
+        local: &Self,
+    ) -> bool {
+        // An entry that the sender has not seen may be a copy, and only the whole list of ids tells that.
+        let is_unseen = |dot| !self.vector.covers(dot);
+        if !local.vector.dominates(base) || local.rules().has_dot(local, &is_unseen) {
+            return false;
+        }
+        let Some(
+            partial @ &Document {
+                omitted: Some(omitted),
+                ..
+            },
+        ) = self.document()
+        else {
+            return true;
+        };
+        let mut whole = local.document().cloned().unwrap_or_default();
+        whole.deleted_at_ms = partial.deleted_at_ms;
+        whole.root.change_entries(&|entries| {
+            for entry in entries {
+                entry.expiry = omitted.expiry;
+            }
+        });
+        apply_changes(&mut whole.root, &partial.root);
+        self.set_document(whole.into());
+        self.live_document()
+            .is_some_and(|(_, hash)| hash == omitted.hash)
+    }
+
+    /// Returns the document and its hash, if it has a value. Only then does the hash cover expired contents.
+    fn live_document(&self) -> Option<(&Document, u64)> {
+        let (dot, _) = self
+            .siblings()
+            .find(|(_, version)| version.value.is_some())?;
+        Some((self.document()?, dot.n))
+    }
+}
+
+/// Returns what turns `old` into `new`, once all entries of `old` have this expiry; `None` if that suffices.
+fn changes(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
+    let removal = |gone: &Field| {
+        let empty = Field {
+            name: gone.name.clone(),
+            ..Field::default()
+        };
+        changes(gone, &empty, expiry)
+    };
+    let mut children = Vec::new();
+    let mut olds = old.children.iter().peekable();
+    for child in &new.children {
+        while let Some(gone) = olds.next_if(|gone| gone.name < child.name) {
+            children.extend(removal(gone));
+        }
+        children.extend(match olds.next_if(|same| same.name == child.name) {
+            Some(same) => changes(same, child, expiry),
+            None => Some(child.clone()),
+        });
+    }
+    children.extend(olds.filter_map(removal));
+    let is_kept = |(old, new): (&Entry, &Entry)| {
+        (old.source, old.is_reserve, expiry, &old.content)
+            == (new.source, new.is_reserve, new.expiry, &new.content)
+    };
+    let is_same = children.is_empty()
+        && old.entries.len() == new.entries.len()
+        && old.entries.iter().zip(&new.entries).all(is_kept);
+    (!is_same).then(|| Field {
+        name: new.name.clone(),
+        entries: new.entries.clone(),
+        children,
+    })
+}
+
+fn apply_changes(field: &mut Field, changes: &Field) {
+    field.entries.clone_from(&changes.entries);
+    field.add_children(changes.children.iter().map(|child| &child.name[..]));
+    for child in &changes.children {
+        if let Ok(at) = field.position(&child.name) {
+            apply_changes(&mut field.children[at], child);
+        }
+    }
+    field.children.retain(|child| !child.is_empty());
+}
