@@ -165,7 +165,7 @@ impl HandoffOp {
             match Held::decode(&copy.read.key, &copy.read.record) {
                 // The owners have its versions from the other replicas.
                 Held::Absent | Held::Unreadable => {
-                    copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable))
+                    copy.fate = Some(Fate::Delete(HandoffOutcome::Unreadable));
                 }
                 Held::Present(_) if copy.has_missed_gc(cx) => copy.fate = Some(Fate::Quarantine),
                 held @ Held::Present(_) => copy.held = held,
