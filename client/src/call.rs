@@ -555,6 +555,10 @@ fn route(request: &Request) -> Route<'_> {
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             Route::Key(&write.bucket, &write.key)
         }
+        Request::Page(page) => page
+            .writes
+            .first()
+            .map_or(Route::Any, |write| Route::Key(&page.bucket, &write.key)),
         Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
         Request::Query(query) => route_of(query),
         Request::Wait(wait) => match &wait.watched {
@@ -598,6 +602,7 @@ fn stamp(request: &mut Request, left: Duration, again: bool) {
             write.retry |= again;
             write.resent |= again;
         }
+        Request::Page(page) => page.timeout_ms = left,
         Request::Keys(keys) => keys.timeout_ms = left,
         Request::Query(query) => query.timeout_ms = left,
         Request::Wait(wait) => wait.timeout_ms = left,

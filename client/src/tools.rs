@@ -4,8 +4,8 @@
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
-    MaintenanceRequest, QueryReply, Request, Response, Restore, RingRequest, RingStatus,
-    WriteGuard, WriteReply, bulk_load::BulkLoad,
+    MaintenanceRequest, PageOutcome, PageRequest, QueryReply, Request, Response, Restore,
+    RingRequest, RingStatus, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -75,6 +75,28 @@ pub async fn get_many(gets: Vec<Get>) -> Vec<Result<GetReply>> {
 /// Sends puts or deletes of distinct keys as one batch, and returns the nodes' raw replies in the same order.
 pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply>> {
     send_all(writes, usize::MAX, write).await
+}
+
+/// Sends puts as one [page](PageRequest) to a replica of the first key, and returns their outcomes in the
+/// same order. Each put needs an operation id. A page that may have been applied is not sent again.
+pub async fn write_page(client: &Client, bucket: &str, puts: Vec<Put>) -> Result<Vec<PageOutcome>> {
+    let count = puts.len();
+    let writes = puts.into_iter().map(|put| WriteRequest {
+        op_id: put.op_id.map(OpId::to_bytes).unwrap_or_default(),
+        ..put.request
+    });
+    let request = Request::Page(PageRequest {
+        bucket: bucket.to_owned(),
+        writes: writes.collect(),
+        timeout_ms: 0,
+    });
+    let mut response = client.call(request, Effect::Once, None).await?;
+    if let Response::Page(reply) = &mut response
+        && reply.outcomes.len() == count
+    {
+        return Ok(std::mem::take(&mut reply.outcomes));
+    }
+    Err(unexpected(&response).into())
 }
 
 /// Converts the error of the read that precedes a delete, so that its advice fits the delete.

@@ -82,3 +82,25 @@ fn a_key_that_was_just_found_absent_is_written_without_another_read() {
     (0..3).for_each(|node| story.world.resume_reads(node));
     story.end();
 }
+
+#[test]
+fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key_once() {
+    for ms in [2, 4, 50] {
+        let (mut story, puts) = begin(ms);
+        let world = &mut story.world;
+        let attempts = puts
+            .iter()
+            .map(|op| world.workload.write(0, *op, &mut world.history))
+            .collect();
+        world.send_page(0, attempts);
+        story.wait(ms);
+        story.world.crash(0, None);
+        assert!(ms < 50 || (0..KEYS).all(|key| story.world.record(1, key).is_some()));
+        story.wait(3_000);
+        for (answer, put) in send(&mut story, 1, &puts).iter().zip(&puts) {
+            assert_eq!(answer.ops(), [*put]);
+        }
+        story.world.start(0);
+        story.end();
+    }
+}

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, story::Story};
 use quorate_wire::{
     BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
-    Request, Response, Restore, RestoredSibling, WriteGuard, WriteRequest,
+    PageOutcome, PageRequest, Request, Response, Restore, RestoredSibling, WriteGuard,
+    WriteRequest,
 };
 
 const BUCKET: &str = "restored";
@@ -212,6 +213,36 @@ fn equal_restores_on_both_sides_of_a_partition_count_once() {
                 "the sites have merged"
             );
         }
+        key.story.end();
+    }
+}
+
+#[test]
+fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() {
+    for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
+        let mut key = Key::new(
+            mode,
+            Options {
+                nodes: 3,
+                ..Options::calm(1)
+            },
+        );
+        let mut write = key.request(100, None);
+        let page = Request::Page(PageRequest {
+            bucket: BUCKET.to_owned(),
+            writes: vec![write.clone()],
+            timeout_ms: TIMEOUT_MS,
+        });
+        for node in 0..2 {
+            let Some(Response::Page(reply)) = key.story.ask(node, page.clone(), TIMEOUT_MS) else {
+                panic!("the cluster is calm")
+            };
+            let is_written = matches!(reply.outcomes[..], [PageOutcome::Written(_)]);
+            assert_eq!(is_written, node == 0 && mode != Mode::Strong, "{mode}");
+        }
+        write.resent = true;
+        key.send(2, Request::Restore(write)).unwrap();
+        key.expect(1, 100);
         key.story.end();
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod lifetimes;
 mod listings;
 pub mod operator;
 pub mod overlap;
+pub mod pages;
 pub mod queries;
 pub mod redis;
 pub mod strong;

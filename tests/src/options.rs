@@ -199,6 +199,8 @@ pub struct WorkloadOptions {
     pub sessions: u32,
     /// The most operations in a client's batch. With zero, no messages share a frame either.
     pub batch_max: usize,
+    /// How many of the last keys stay unused until a page of writes creates them.
+    pub paged_keys: usize,
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
     /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.
@@ -412,6 +414,7 @@ impl Options {
             .with_small_pages()
             .with_few_circles()
             .with_upgrade()
+            .with_write_pages()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to

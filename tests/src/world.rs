@@ -44,6 +44,7 @@ use crate::{
         lifetimes::LifetimeClients,
         operator::Operator,
         overlap::OverlapClient,
+        pages::PageClients,
         queries::Queries,
         redis::RedisQueues,
         strong::StrongClients,
@@ -197,6 +198,7 @@ pub struct World {
     /// The operator who waits until the replicas have converged.
     pub convergence: ConvergenceClient,
     pub(crate) overlap: OverlapClient,
+    pub(crate) pages: PageClients,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
@@ -300,6 +302,7 @@ impl World {
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
             convergence: ConvergenceClient::new(options.seed),
+            pages: PageClients::new(options.seed),
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
@@ -548,7 +551,7 @@ impl World {
     }
 
     /// Sends a request that arrives at this time, or is lost.
-    fn plan_request(&mut self, mut attempt: Attempt, arrival: Option<u64>) {
+    pub(crate) fn plan_request(&mut self, mut attempt: Attempt, arrival: Option<u64>) {
         self.steer(&mut attempt);
         // In the recovery phase, clients avoid the permanently dead nodes and ask the next one. The operator
         // avoids a lost site at once.
@@ -736,7 +739,11 @@ impl World {
         self.trace.mix(self.now, node as u64, request);
         match waiting {
             Some(waiting) => {
-                self.check_counted(node, machine.view().config(), &waiting.attempt, &response);
+                let config = machine.view().config();
+                if self.check_page_reply(node, config, waiting.attempt.serial, &response) {
+                    return;
+                }
+                self.check_counted(node, config, &waiting.attempt, &response);
                 self.check_strong_refusal(node, &waiting, &response);
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.

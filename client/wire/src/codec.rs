@@ -90,6 +90,7 @@ impl Request {
             Self::Put(_) => kind::PUT,
             Self::Delete(_) => kind::DELETE,
             Self::Restore(_) => kind::RESTORE,
+            Self::Page(_) => kind::PAGE,
             Self::Keys(_) => kind::KEYS,
             Self::Query(_) => kind::QUERY,
             Self::Wait(_) => kind::WAIT,
@@ -113,6 +114,7 @@ impl Request {
                 frame::append(out, kind, id, body)
             }
             Self::Keys(body) => frame::append(out, kind, id, body),
+            Self::Page(body) => frame::append(out, kind, id, body),
             Self::Query(body) => frame::append(out, kind, id, body),
             Self::Wait(body) => frame::append(out, kind, id, body),
             Self::Feed(body) => frame::append(out, kind, id, body),
@@ -133,6 +135,7 @@ impl Request {
             Self::Put(write) => ("put", &write.bucket[..]),
             Self::Delete(write) => ("delete", &write.bucket[..]),
             Self::Restore(write) => ("restore", &write.bucket[..]),
+            Self::Page(page) => ("page", &page.bucket[..]),
             Self::Keys(keys) => ("keys", &keys.bucket[..]),
             Self::Wait(wait) => ("wait", wait.watched.bucket()),
             Self::Feed(feed) => ("feed", &feed.bucket[..]),
@@ -162,6 +165,7 @@ impl Request {
             kind::PUT => Self::Put(decode_body(body)?),
             kind::DELETE => Self::Delete(decode_body(body)?),
             kind::RESTORE => Self::Restore(decode_body(body)?),
+            kind::PAGE => Self::Page(decode_body(body)?),
             kind::KEYS => Self::Keys(decode_body(body)?),
             kind::QUERY => Self::Query(decode_body(body)?),
             kind::WAIT => Self::Wait(decode_body(body)?),
@@ -185,6 +189,7 @@ impl Response {
         match self {
             Self::Got(_) => kind::GOT,
             Self::Written(_) => kind::WRITTEN,
+            Self::Page(_) => kind::PAGE_WRITTEN,
             Self::Keys(_) => kind::KEYS_PAGE,
             Self::Found(_) => kind::FOUND,
             Self::Unchanged => kind::UNCHANGED,
@@ -209,6 +214,7 @@ impl Response {
             Self::Got(body) => frame::append(out, kind, id, body),
             Self::Written(body) => frame::append(out, kind, id, body),
             Self::Keys(body) => frame::append(out, kind, id, body),
+            Self::Page(body) => frame::append(out, kind, id, body),
             Self::Found(body) => frame::append(out, kind, id, body),
             Self::Unchanged => frame::append(out, kind, id, &Empty {}),
             Self::Changes(body) => frame::append(out, kind, id, body),
@@ -230,6 +236,7 @@ impl Response {
         Ok(match kind {
             kind::GOT => Self::Got(decode_body(body)?),
             kind::WRITTEN => Self::Written(decode_body(body)?),
+            kind::PAGE_WRITTEN => Self::Page(decode_body(body)?),
             kind::KEYS_PAGE => Self::Keys(decode_body(body)?),
             kind::FOUND => Self::Found(decode_body(body)?),
             kind::UNCHANGED => decode_body(body).map(|Empty {}| Self::Unchanged)?,

@@ -46,6 +46,7 @@ pub mod limit;
 pub mod maintenance;
 pub mod name;
 pub mod op_id;
+mod page;
 mod progress;
 pub mod query;
 pub mod request;
@@ -79,6 +80,7 @@ pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{IdParts, Writers};
+pub use page::{PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest};
 pub use progress::{JobKind, JobProgress, NodeJob};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{

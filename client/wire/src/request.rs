@@ -29,6 +29,8 @@ pub enum Request {
     /// role `admin` and a `guard`. Fails with `conflict` if the key has changed since `context` was read,
     /// or if it has a record and there is no context.
     Restore(WriteRequest),
+    /// Create many keys in one operation.
+    Page(crate::PageRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.

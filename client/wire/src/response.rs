@@ -54,6 +54,8 @@ pub enum Response {
     Error(ErrorBody),
     /// The result of a request about access.
     Access(Box<AccessReply>),
+    /// The outcomes of a page of writes.
+    Page(crate::PageReply),
 }
 
 /// The result of a get.

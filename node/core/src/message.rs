@@ -39,7 +39,7 @@ pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, TraceParent,
 use self::{
     anti_entropy::TreeMessage,
     feed::WatchRequest,
-    fetch::{Fetch, Fetched},
+    fetch::{Fetch, Fetched, FindAbsent},
     gc::GcMessage,
     handoff::{Handoff, Receipt},
     hint::HintMessage,
@@ -332,6 +332,22 @@ pub enum Message {
     },
     /// The sender's load in one second. The server sends and receives it, at most once; the core ignores it.
     Load(Box<LoadReport>),
+    /// Asks a replica which keys it lacks.
+    FindAbsent {
+        /// The request's id.
+        id: RpcId,
+        /// The epoch of the sender's configuration.
+        epoch: RingEpoch,
+        /// The keys.
+        request: FindAbsent,
+    },
+    /// The reply to [`Message::FindAbsent`].
+    FoundAbsent {
+        /// The request's id.
+        id: RpcId,
+        /// For each key, true if it is certainly absent. Empty if the replica cannot take part in a read.
+        absent: Vec<bool>,
+    },
 }
 
 /// The requests of clients that one node has answered in one second.

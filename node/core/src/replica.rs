@@ -278,6 +278,19 @@ impl Replica {
         self.watches.begin(keys, &in_progress)
     }
 
+    /// True if the key has no job in progress, no cached record and no known damage.
+    pub(crate) fn is_untouched(&self, key: &RecordKey) -> bool {
+        let location = key.into();
+        !self.entries.contains_key(&location)
+            && self.cache.peek(&location).is_none()
+            && self.damages.id(&location).is_none()
+    }
+
+    /// Caches that a watch has just proved the key absent, so that its next write needs no read.
+    pub(crate) fn remember_absence(&mut self, key: &RecordKey) {
+        self.cache.insert_absence(&key.into());
+    }
+
     /// True if the store may already show a state of this key that the node does not know to be durable.
     pub(crate) fn has_write_in_flight(&self, key: &RecordKey) -> bool {
         let entry = self.entries.get(&key.into());
@@ -347,7 +360,10 @@ impl Replica {
             if let Job::Drop(_, unchanged) = &job {
                 return unchanged.clone().map(Held::Present);
             }
-            let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_));
+            let adds_versions = matches!(
+                job,
+                Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
+            );
             (adds_versions && self.cache.knows_absence(&location)).then_some(Held::Absent)
         });
         match from_cache {
@@ -365,7 +381,9 @@ impl Replica {
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
-            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent) => {
+            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
+                || matches!(&job, Job::Coordinate(intent) if intent.is_known_absent) =>
+            {
                 let entry = Box::new(ActiveKey {
                     loading: false,
                     ..ActiveKey::loading()

@@ -9,6 +9,7 @@ pub(crate) mod begin;
 pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod indexes;
+pub(crate) mod page;
 pub(crate) mod peers;
 mod probe;
 pub(crate) mod put;

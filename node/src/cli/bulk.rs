@@ -6,6 +6,7 @@ mod checkpoint;
 mod export;
 mod feed;
 mod import;
+mod pager;
 mod progress;
 pub(super) mod record;
 mod retry;

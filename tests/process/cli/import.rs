@@ -262,3 +262,26 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
         assert_eq!(redis(&dev, database, command), answer, "{command}");
     }
 }
+
+#[test]
+fn new_keys_are_imported_beside_existing_repeated_and_invalid_ones() {
+    let dev = Dev::shared();
+    for mode in ["siblings", "lww", "document"] {
+        let bucket = &format!("paged-{mode}")[..];
+        let create = format!("bucket create {bucket} --mode {mode} --value-bytes-max 100");
+        dev.ok(&words(&create));
+        dev.ok(&["put", bucket, "1", r#"{"old":1}"#]);
+        let mut input: Vec<_> = (0..300).map(|n| format!("{n}\t{{\"n\":{n}}}")).collect();
+        input[3] = format!("3\t{{\"n\":\"{}\"}}", "x".repeat(100));
+        input.push("2\t{\"n\":-2}".to_owned());
+        for _ in 0..2 {
+            let report = import(&dev, &[bucket], input.join("\n").as_bytes()).json;
+            assert_eq!([&report["imported"], &report["failed"]], [300, 1]);
+            assert_eq!(report["errors"][0]["line"], 4);
+            for (key, n) in [("1", 1), ("2", -2), ("299", 299)] {
+                let values = dev.ok(&["get", bucket, key]).values().concat();
+                assert_eq!(values, format!("{{\"n\":{n}}}"), "{mode}");
+            }
+        }
+    }
+}

@@ -222,6 +222,7 @@ fn quic_rows() -> Vec<(Need, Request)> {
         Request::Get(_) => [(Read, Request::Get(get))],
         Request::Put(_) => [(Write, Request::Put(write.clone()))],
         Request::Restore(_) => [(Admin, Request::Restore(write.clone()))],
+        Request::Page(_) => [(Write, page(&write, None)), (Admin, page(&write, Some(Box::default())))],
         Request::Delete(_) => [(Write, Request::Delete(write))],
         Request::Keys(_) => [(Read, Request::Keys(keys))],
         Request::Query(_) => [(Read, Request::Query(items)), (Read, Request::Query(index))],
@@ -461,4 +462,15 @@ async fn each_credential_may_send_exactly_its_requests() {
         check_http(&admin.with_token(&token), user, rights);
         check_redis(&dev, &token, user, rights, &commands);
     }
+}
+
+fn page(write: &WriteRequest, restore: Option<Box<quorate_wire::Restore>>) -> Request {
+    Request::Page(quorate_wire::PageRequest {
+        bucket: write.bucket.clone(),
+        writes: vec![WriteRequest {
+            restore,
+            ..write.clone()
+        }],
+        timeout_ms: MS,
+    })
 }

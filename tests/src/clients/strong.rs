@@ -585,6 +585,7 @@ impl World {
                 return Err(Broken::new("no phantom (P8)", self.now, detail));
             }
             Response::Unchanged
+            | Response::Page(_)
             | Response::Explained(_)
             | Response::Bucket(_)
             | Response::Buckets(_)

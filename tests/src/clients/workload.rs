@@ -7,6 +7,7 @@
 //! twice.
 
 mod names;
+mod pages;
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -352,7 +353,7 @@ impl Workload {
         let keys = if self.rng.chance(500_000) {
             self.options.hot_keys
         } else {
-            self.options.keys
+            self.options.keys - self.options.paged_keys
         };
         u32::try_from(self.rng.index(keys)).expect("a run has few keys")
     }
@@ -722,6 +723,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Keys(_)
         | Response::Found(_)
         | Response::Unchanged
+        | Response::Page(_)
         | Response::Changes(_)
         | Response::Explained(_)
         | Response::Bucket(_)

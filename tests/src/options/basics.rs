@@ -148,6 +148,7 @@ fn workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
         ttl_max_ms: 10_000,
         sessions: 0,
         batch_max: 0,
+        paged_keys: 0,
         cancelled: 0,
         crowds: 0,
     }

@@ -123,6 +123,15 @@ impl Options {
         self
     }
 
+    /// In half of the runs, clients create up to half of the keys with pages of writes.
+    pub(super) fn with_write_pages(mut self) -> Self {
+        if Rng::new(self.seed, 0x0c79).chance(500_000) {
+            self.workload.paged_keys =
+                self.workload.keys.saturating_sub(self.workload.hot_keys) / 2;
+        }
+        self
+    }
+
     /// One run in five is a rolling upgrade.
     pub(super) fn with_upgrade(mut self) -> Self {
         self.upgrades = Rng::new(self.seed, 0x0c75).chance(200_000);

@@ -28,6 +28,7 @@ use quorate_wire::Response;
 use crate::{
     clients::{
         history::{OpIndex, OpStatus, index_of},
+        pages,
         workload::{Attempt, Call},
     },
     options::Extras,
@@ -201,6 +202,7 @@ impl World {
         self.health.adopted(node, config, self.now);
         self.check_ring(config);
         self.crash_during_quarantine(node, config);
+        self.maybe_write_page(pages::WITH_RING_CHANGE);
     }
 
     /// Checks a message that a node sends, and then puts it on the network.

@@ -56,6 +56,7 @@ const KNOBS: &[Knob] = &[
     }),
     ("huge", |o| o.workload.huge = 0),
     ("batches", |o| o.workload.batch_max = 0),
+    ("write_pages", |o| o.workload.paged_keys = 0),
     ("crowds", |o| o.workload.crowds = 0),
     ("forged", |o| o.workload.forged = 0),
     ("hasty", |o| o.workload.hasty = 0),

@@ -12,7 +12,7 @@ use quorate_core::message::{
 };
 
 use crate::{
-    clients::workload::Attempt,
+    clients::{pages, workload::Attempt},
     world::{Event, Payload, World, codec::CODEC, rng::Rng, trace::weight},
 };
 
@@ -49,6 +49,7 @@ impl Batches {
 impl World {
     /// Begins one random operation or a batch of them, and returns how many.
     pub(super) fn begin_operations(&mut self) -> usize {
+        self.maybe_write_page(pages::WITH_OPERATION);
         let most = self.options.workload.batch_max;
         if most == 0 || !self.batches.rng.chance(BATCHES) {
             self.one_operation();

@@ -85,6 +85,8 @@ pub fn fingerprint(message: &Message) -> u64 {
             *id,
             request.records.first().map_or(&[][..], |sent| &sent.record),
         ),
+        Message::FindAbsent { id, .. } => name(70, *id, &[]),
+        Message::FoundAbsent { id, .. } => name(71, *id, &[]),
         Message::Receipt { id, .. } => name(61, *id, &[]),
         Message::Replicated { id, .. } => name(4, *id, &[]),
         Message::BaseMissing { id, key } => name(34, *id, &key.key),

@@ -506,6 +506,8 @@ fn every_kind_has_a_number_of_its_own() {
         (kind::PUT, 2),
         (kind::DELETE, 3),
         (kind::RESTORE, 12),
+        (kind::PAGE, 13),
+        (kind::PAGE_WRITTEN, 113),
         (kind::KEYS, 4),
         (kind::EXPLAIN, 5),
         (kind::BUCKET, 6),

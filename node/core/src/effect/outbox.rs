@@ -36,8 +36,7 @@ pub(crate) enum Purpose {
     Page,
     /// To maintain a derived table.
     Derived,
-    /// To find out which records of a transfer this node already holds, so that the source can skip
-    /// them.
+    /// To find out which records of a transfer or of a page of writes this node already holds.
     Comparison(OpHandle),
     /// To find records of other owners.
     Cleanup,
@@ -228,7 +227,7 @@ impl Outbox {
 
     /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
     pub(crate) fn scan(&mut self, purpose: Purpose, command: Command) {
-        if let Command::Scan { ticket, .. } = &command {
+        if let Command::Scan { ticket, .. } | Command::ReadMany { ticket, .. } = &command {
             self.reads.insert(*ticket, purpose);
         }
         self.push(Output::Store(command));

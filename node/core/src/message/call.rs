@@ -12,7 +12,7 @@ use crate::message::{
     Class, Message, RpcId,
     anti_entropy::{AskRoots, Roots, TreeMessage},
     feed::WatchRequest,
-    fetch::{Fetch, Fetched},
+    fetch::{Fetch, Fetched, FindAbsent},
     gc::GcMessage,
     handoff::{Handoff, Receipt},
     hint::{FetchHints, HeldHints, HintCounts, HintMessage},
@@ -116,6 +116,10 @@ calls! {
     Fetch => Fetched, Data,
         |id, epoch, request| Message::Fetch { id, epoch, request },
         Message::Fetched { reply, .. } => reply;
+
+    FindAbsent => Vec<bool>, Data,
+        |id, epoch, request| Message::FindAbsent { id, epoch, request },
+        Message::FoundAbsent { absent, .. } => absent;
 
     FetchHints => HeldHints, Data,
         |id, _, request| Message::Hint { id, body: HintMessage::Ask(request) },

@@ -34,3 +34,10 @@ pub struct Fetched {
     /// round that no ring change has invalidated, or if it certainly has no record of the key.
     pub accepted: bool,
 }
+
+/// Asks a replica which keys of a page of writes have no record, not even a tombstone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FindAbsent {
+    /// Distinct keys of one bucket, in ascending order.
+    pub keys: Vec<RecordKey>,
+}

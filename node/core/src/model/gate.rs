@@ -59,3 +59,6 @@ pub const PAGE_DIGESTS: Gate = Gate::v2("comparing digests of pages");
 
 /// The delta of a document that has only the changed fields.
 pub const FIELD_DELTAS: Gate = Gate::v2("replicating only the changed fields of a document");
+
+/// Pages of writes, and the call that finds their new keys.
+pub const WRITE_PAGES: Gate = Gate::v2("writing a page of keys");

@@ -39,6 +39,9 @@ impl Parts {
                 }
             }
             Completion::ReadMany { ticket, values } => {
+                if let Some(Purpose::Comparison(handle)) = shared.out.take_scan_purpose(ticket) {
+                    return shared.out.notify(handle, Notice::Records(values));
+                }
                 shared
                     .replica
                     .handle_read(shared.out.ticket_counter(), ticket, values);

@@ -23,6 +23,7 @@ use crate::{
     serve::{
         admin::maintenance::share,
         begin::begin_forwarded,
+        page::lookup,
         peers,
         range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
         strong,
@@ -81,6 +82,7 @@ impl Parts {
             Message::Forwarded { id, .. }
             | Message::RangePage { id, .. }
             | Message::Watching { id }
+            | Message::FoundAbsent { id, .. }
             | Message::Notify { id }
             | Message::StrongVoted { id, .. }
             | Message::Receipt { id, .. }
@@ -104,6 +106,9 @@ impl Parts {
             }
             Message::BaseMissing { id, key } => peers::on_missing_base(cx, from, id, &key),
             Message::Fetch { id, request, .. } => peers::on_fetch(cx, from, id, &request),
+            Message::FindAbsent { id, request, .. } => {
+                lookup::serve(cx, operations, from, id, request)
+            }
             Message::Fetched { id, .. } => {
                 cx.peers.record_probe_reply(from, id, cx.now.mono);
                 operations.deliver_reply(cx, from, id, message);

@@ -17,7 +17,7 @@ use crate::{
     node::parts::Parts,
     replica::{Caller, Done, Location, RecordChange},
     runtime::context::Shared,
-    serve::{peers, put, range::server::PageServer, strong},
+    serve::{page, peers, put, range::server::PageServer, strong},
     storage::{Command, gap::Loss},
 };
 
@@ -204,6 +204,7 @@ impl Parts {
                 self.rebalance.restart_moves(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::forget_local_copies(operations, shared.cluster.me);
+                page::abandon_all(&mut shared.cx(), operations);
             }
             InternalEvent::LossEnding(loss, mut batch) => {
                 self.derived().invalidate_on_disk(loss, &mut batch);

@@ -82,6 +82,7 @@ impl Parts {
             | Request::Put(_)
             | Request::Delete(_)
             | Request::Restore(_)
+            | Request::Page(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)

@@ -56,7 +56,7 @@ impl Watched {
     }
 }
 
-/// The watches of a replica: at most three for each running transfer.
+/// The watches of a replica: at most three for each running transfer, and one for each page of writes.
 #[derive(Debug, Default)]
 pub(crate) struct Watches(Vec<Watched>);
 

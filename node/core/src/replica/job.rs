@@ -168,6 +168,8 @@ pub(crate) struct Intent {
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
     pub(crate) admission: Admission,
+    /// As [`Merge::is_known_absent`].
+    pub(crate) is_known_absent: bool,
     /// Decides which format the delta may have.
     pub(crate) cluster_version: ClusterVersion,
 }

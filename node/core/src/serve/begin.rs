@@ -21,7 +21,7 @@ use crate::{
     serve::{
         admin::{explain::ExplainOp, maintenance, status},
         feed::{page::FeedOp, wait::WaitOp},
-        get,
+        get, page,
         put::{
             CoordinatorRole, WriteOp,
             forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
@@ -92,6 +92,7 @@ fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
                 .min(VALUE_BYTES_MAX),
             "; nothing was applied",
         ),
+        Request::Page(page) => (page.bytes(), "; nothing was applied"),
         Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             (0, "; nothing was changed")
         }
@@ -115,6 +116,7 @@ const fn is_data_request(request: &Request) -> bool {
             | Request::Put(_)
             | Request::Delete(_)
             | Request::Restore(_)
+            | Request::Page(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)
@@ -152,6 +154,7 @@ pub(crate) fn begin(
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Restore(write) => client_write(write, Arrival::Restore),
+        Request::Page(request) => page::begin(cx, operations, origin, principal, request),
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
             let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {

@@ -28,6 +28,7 @@
 mod errors;
 mod fallback;
 pub(crate) mod forward;
+mod intent;
 mod replicate;
 pub(crate) mod timing;
 
@@ -50,13 +51,9 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, Threshold},
-        versions::{
-            Admission, Dot, Precondition, Stamp, VersionSet, VersionWrite,
-            counter::Answer,
-            mode::{FirstRead, Retries},
-        },
+        versions::{Dot, Precondition, Stamp, VersionSet, counter::Answer, mode::FirstRead},
     },
-    replica::{Done, Intent, Job, Location, OpHandle, Refusal, Stored},
+    replica::{Done, Job, Location, OpHandle, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Input, Operation, Operations, Slots, Tags},
@@ -82,7 +79,7 @@ pub(crate) enum CoordinatorRole {
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
-const READ_AGE_MAX: Duration = Duration::from_secs(1);
+pub(super) const READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// The same for a restore, whose key may be too large to read in a second. Keys remember operation ids for
 /// longer than this, so a second copy of the restore still merges with the first.
 const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
@@ -213,7 +210,7 @@ impl WriteOp {
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
-        if self.write.timing.retry || !self.may_skip_read() || self.reads_like_get() {
+        if self.write.timing.retry || !self.may_skip_read() || self.write.reads_like_get() {
             if !self.start_read(cx) {
                 let message = "this write must read the key first, but too few replicas are \
                      reachable; nothing was applied";
@@ -270,13 +267,6 @@ impl WriteOp {
         if decides { self.scope.count } else { 1 }
     }
 
-    const fn reads_like_get(&self) -> bool {
-        matches!(
-            self.write.effect.rules().first_read,
-            FirstRead::LikeGet { .. }
-        )
-    }
-
     /// Returns the bucket's R if the mode asks for that, or else a quorum that overlaps all of this write.
     fn read_threshold(&self) -> Threshold {
         if let FirstRead::LikeGet { is_removal } = self.write.effect.rules().first_read
@@ -285,13 +275,6 @@ impl WriteOp {
             return Threshold::read(&self.write.bucket.info, None, Some(is_removal.into()));
         }
         self.write.threshold.overlapping()
-    }
-
-    /// True if a read of the bucket's R replicas finds each attempt of this write that this site has
-    /// acknowledged. A write that has seen an attempt in another site carries its id along.
-    fn read_quorum_sees_attempts(&self) -> bool {
-        let info = &self.write.bucket.info;
-        !self.write.sloppy && info.r.saturating_add(self.write.w) > info.n
     }
 
     /// True if the write may create its version even when the preceding quorum read has failed.
@@ -322,17 +305,8 @@ impl WriteOp {
             READ_AGE_MAX
         };
         self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
-        let rules = self.write.bucket.rules();
-        let is_blind = self.write.effect.rules().needs_time && cx.cluster_time_ms().is_none();
-        let stamp = if self.write.timing.lacks_time || is_blind {
-            Err(Limit::ClocksCompared)
-        } else {
-            rules.stamps_writes.then(|| cx.next_stamp()).transpose()
-        };
-        let stamp = match stamp {
-            // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
-            // write then picks the same timestamp, so a later write replaces all its duplicates.
-            Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
+        let intent = match self.write.intent(cx, base, gc_epoch) {
+            Ok(intent) => intent,
             Err(Limit::StampLease) if cx.is_renewing_stamp_lease() => {
                 self.phase = WritePhase::AwaitingLease(cx.now.mono + LEASE_CHECK_INTERVAL);
                 return;
@@ -341,52 +315,6 @@ impl WriteOp {
                 let refused = Done::Refused(Refusal::Limit(limit));
                 return cx.out.notify(self.handle, Notice::Local(refused));
             }
-        };
-        let write = &self.write;
-        let sent_ms = write.timing.sent_ms.unwrap_or(1);
-        // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
-        // forgotten.
-        let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let rules_of_write = write.effect.rules();
-        let least_ms = if rules_of_write.may_be_backdated && write.timing.retry {
-            0
-        } else if rules_of_write.keeps_date {
-            sent_ms
-        } else {
-            sent_ms.max(now_ms)
-        };
-        // If such a read has not found the write, it has not ended here, and may follow all that was found.
-        let is_as_new = base.is_some() && self.reads_like_get() && self.read_quorum_sees_attempts();
-        let version = VersionWrite {
-            op: write.op,
-            request_hash: write.request_hash,
-            context: write.context.clone(),
-            value: write.value.clone(),
-            content_type: write.content_type.clone(),
-            written_at_ms: write.timing.issued_ms.max(least_ms),
-            sent_ms: write.timing.retry.then_some(sent_ms),
-            expires_at_ms: write.timing.expires_at_ms,
-            stamp,
-            repeated: match rules.retries {
-                Retries::Subtracted => write.is_resent,
-                Retries::Merged if is_as_new => false,
-                Retries::Merged | Retries::Excluded => write.timing.keeps_stamp,
-            },
-            now_ms,
-        };
-        let intent = Intent {
-            write: version,
-            effect: write.effect,
-            restoration: write.restoration.clone(),
-            base,
-            gc_epoch,
-            cluster_version: cx.cluster.version(),
-            admission: Admission {
-                precondition: write.precondition.clone(),
-                disk_low: cx.cluster.host_status.disk_low,
-                siblings_max: write.bucket.info.siblings_max as usize,
-                siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
-            },
         };
         let job = Job::Coordinate(Box::new(intent));
         cx.submit(self.handle, self.local_copy_location(), job);

@@ -45,6 +45,7 @@ impl Register {
             | Request::Wait(_)
             | Request::Feed(_)
             | Request::Restore(_)
+            | Request::Page(_)
             | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring

@@ -393,6 +393,7 @@ impl<'a> BatchResult<'a> {
             other @ (quorate_wire::Response::Keys(_)
             | quorate_wire::Response::Found(_)
             | quorate_wire::Response::Unchanged
+            | quorate_wire::Response::Page(_)
             | quorate_wire::Response::Changes(_)
             | quorate_wire::Response::Explained(_)
             | quorate_wire::Response::Bucket(_)

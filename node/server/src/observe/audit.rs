@@ -101,7 +101,8 @@ fn describe(request: &Request) -> String {
             }
             action => format!("{action:?}"),
         },
-        Request::Put(_) => "put".to_owned(),
+        Request::Page(page) if page.has_restores() => "restore".to_owned(),
+        Request::Put(_) | Request::Page(_) => "put".to_owned(),
         Request::Delete(_) => "delete".to_owned(),
         Request::Restore(_) => "restore".to_owned(),
         Request::Get(_)
@@ -154,7 +155,8 @@ impl AuditEntry {
                 if matches!(request.action, MaintenanceRequest::Top | MaintenanceRequest::Slow { .. })
         );
         // So would a restore, which sends a request for each key.
-        let is_frequent = is_monitoring || matches!(request, Request::Restore(_));
+        let is_frequent =
+            is_monitoring || matches!(request, Request::Restore(_) | Request::Page(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
             let mut entry = Box::new(Self::begin(who, describe(request)));
             if let Request::Access(request) = request

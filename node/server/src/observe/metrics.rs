@@ -83,6 +83,7 @@ fn outcome_index(response: &Response) -> usize {
         | Response::Keys(_)
         | Response::Found(_)
         | Response::Unchanged
+        | Response::Page(_)
         | Response::Changes(_)
         | Response::Explained(_)
         | Response::Bucket(_)

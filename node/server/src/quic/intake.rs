@@ -110,7 +110,7 @@ impl Intake {
         let mut read = 0;
         for frame in frames.iter() {
             count += 1;
-            if matches!(frame.kind, kind::PUT | kind::RESTORE) {
+            if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::PAGE) {
                 written += frame.body.len();
             }
             if frame.kind != kind::CANCEL

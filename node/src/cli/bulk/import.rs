@@ -3,7 +3,7 @@
 //! A line that `export` has written holds a key with all its siblings, and after the import the key has
 //! exactly these siblings. In other files, a line is a value.
 //!
-//! Lines are distributed over workers by key, so lines with the same key are written in order. The
+//! Lines with the same key are written in order (`dispatch`). The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
 //! earlier writes. It skips no line, because the bucket may have changed since an interrupted run.
 //! After success, every key has the value of its last line. Concurrent writes of other clients may stay as
@@ -12,6 +12,7 @@
 //! The keys of a snapshot of Redis are written like the lines of an export.
 
 mod count;
+mod dispatch;
 mod left_out;
 mod lines;
 mod numbers;
@@ -23,7 +24,6 @@ mod text;
 mod worker;
 
 use std::{
-    collections::HashSet,
     fs::File,
     io::{BufRead, BufReader, Seek as _},
     path::{Path, PathBuf},
@@ -38,35 +38,26 @@ use quorate_client::Client;
 use quorate_core::model::limits::Limits;
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use serde_json::{Value, json};
-use tokio::{
-    sync::{Semaphore, mpsc},
-    task::JoinSet,
-};
+use tokio::sync::mpsc;
 
 use self::{
     left_out::LeftOut,
     lines::{LineFormat, LineReader, LineResult, unzipped},
     snapshot::{SnapshotFile, in_thread},
-    worker::{ImportWorker, LineSource, QueuedLine},
+    worker::{ImportWorker, LineSource},
 };
 use super::{
     batcher::KEYS_IN_PROGRESS,
-    checkpoint::{Checkpoint, ImportLock},
+    checkpoint::Checkpoint,
     progress::{ProgressTask, stuck_on_full_disks},
     record::{RestoreStart, still_exists},
     tally::BulkTally,
 };
 use crate::cli::{failure::Failure, terminal::output::Out};
 
-/// The number of lines that may wait for one worker.
-const QUEUE: usize = 8;
-/// The memory budget for lines that are being written, in KiB.
-const LINES_KIB: u32 = 16 << 10;
 /// The number of keys that the import remembers, which takes 18 MiB. A later line with another key that came
 /// before costs one more request, and is not counted as a replacement.
 const SEEN_KEYS_MAX: usize = 1_800_000;
-/// The number of lines that are taken from the reading thread at once, so that it is seldom woken.
-const LINES_AT_ONCE: usize = 512;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
@@ -422,7 +413,7 @@ impl ImportRun<'_> {
         let stuck = stuck_on_full_disks(client, tally, RESUME);
         let ended = tokio::select! {
             biased;
-            ended = self.work(&worker, lines) => ended,
+            ended = dispatch::write_all(self, &worker, lines) => ended,
             failure = stuck, if self.retry_for.is_none() => Err(failure),
         };
         progress.end().await;
@@ -434,76 +425,6 @@ impl ImportRun<'_> {
             failure
         })?;
         still_exists(client, &self.bucket).await
-    }
-
-    async fn work(
-        &self,
-        worker: &Arc<ImportWorker>,
-        mut lines: mpsc::Receiver<LineResult>,
-    ) -> Result<(), Failure> {
-        let mut workers = JoinSet::new();
-        let mut queues = vec![None; self.args.concurrency.into()];
-        let room = Arc::new(Semaphore::new(LINES_KIB as usize));
-        let mut seen = HashSet::new();
-        let mut next = Vec::new();
-        let mut taken = 0;
-        let mut lock = None;
-        loop {
-            if next.is_empty() {
-                taken += lines.recv_many(&mut next, LINES_AT_ONCE).await;
-                next.reverse();
-            }
-            self.lines_read
-                .store((taken + lines.len()) as u64, Ordering::Relaxed);
-            let Some(line) = next.pop() else { break };
-            let line = match line? {
-                Ok(line) => line,
-                Err(bad) => {
-                    let code = ErrorCode::InvalidArgument;
-                    self.tally
-                        .failed(bad.number, &Failure::new(code, bad.message));
-                    continue;
-                }
-            };
-            let hash = line.key_hash();
-            if seen.is_empty() && matches!(self.bucket.mode, Mode::Siblings | Mode::Counter) {
-                lock = ImportLock::take(self.client, &self.bucket, hash).await?;
-            }
-            let repeats_key = if seen.len() < SEEN_KEYS_MAX {
-                !seen.insert(hash)
-            } else {
-                seen.contains(&hash)
-            };
-            let kib = LINES_KIB.min(line.kib());
-            // This cannot fail: the semaphore is never closed, and no line asks for more than it has.
-            let Ok(room) = room.clone().acquire_many_owned(kib).await else {
-                break;
-            };
-            let at = usize::try_from(hash % u64::from(self.args.concurrency)).unwrap_or(0);
-            let queue = queues[at].get_or_insert_with(|| {
-                let (queue, jobs) = mpsc::channel(QUEUE);
-                workers.spawn(worker.clone().run(jobs));
-                queue
-            });
-            if queue
-                .send(QueuedLine {
-                    line,
-                    repeats_key,
-                    _room: room,
-                })
-                .await
-                .is_err()
-            {
-                // The worker's queue is closed: it has stopped at a fatal error, which is returned below.
-                break;
-            }
-        }
-        drop(queues);
-        while let Some(ended) = workers.join_next().await {
-            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
-        }
-        drop(lock);
-        Ok(())
     }
 
     fn report_snapshot(&self, mut left_out: LeftOut) -> ImportReport {

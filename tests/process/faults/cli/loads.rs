@@ -63,34 +63,27 @@ fn an_import_fails_if_its_file_changes() {
 #[test]
 fn a_killed_restore_checks_every_key_again() {
     let dev = Dev::start();
-    let text = lines(4 * KEYS);
+    let text = lines(8 * KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
     dev.ok(&words("import default in"));
     dev.ok(&words("backup saved"));
-    // Both an export and a restore proceed in the order of the tokens.
-    let exported = dev
-        .plain(&words("export default --format tsv"))
-        .output()
-        .unwrap()
-        .stdout;
-    let exported = String::from_utf8(exported).unwrap();
-    let keys: Vec<&str> = exported.split_whitespace().step_by(2).collect();
     let mut restore = dev
         .command(&words("restore saved --as copy"))
         .spawn()
         .unwrap();
+    let mut restored = String::new();
     wait_until("a part is restored", || {
-        dev.output(&["get", "copy", keys[KEYS / 2]])
-            .status
-            .success()
+        let listed = dev.plain(&words("keys copy --limit 1")).output().unwrap();
+        restored = String::from_utf8(listed.stdout).unwrap();
+        !restored.trim().is_empty()
     });
     restore.kill().unwrap();
     assert!(!restore.wait().unwrap().success(), "it was interrupted");
     dev.refused(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
-    dev.ok(&["delete", "copy", keys[1]]);
+    dev.ok(&["delete", "copy", restored.trim()]);
     assert_eq!(
         dev.ok(&words("restore saved --as copy")).json["keys"],
-        4 * KEYS
+        8 * KEYS
     );
     assert_has(&dev, "copy", &text);
     dev.refused(6, "conflict", &words("restore saved --as copy"));

@@ -76,6 +76,7 @@ impl Summary {
                 value_bytes: write.value.as_ref().map_or(0, Bytes::len),
                 ..Self::new("put", &write.bucket, &write.key, who)
             },
+            Request::Page(page) => Self::new("put", &page.bucket, &[], who),
             Request::Delete(write) => Self::new("delete", &write.bucket, &write.key, who),
             Request::Keys(keys) => Self::new("keys", &keys.bucket, &[], who),
             Request::Query(query) => of_query("query", query),

@@ -287,6 +287,7 @@ pub(crate) const fn reads_the_store(message: &Message) -> bool {
     matches!(
         message,
         Message::Tree { .. }
+            | Message::FindAbsent { .. }
             | Message::Hint {
                 body: HintMessage::Ask(_),
                 ..

@@ -154,7 +154,9 @@ impl RingChange {
                 id,
                 body: HintMessage::Store { epoch, key, .. },
             } => (*id, *epoch, EpochFence::Token(key.token)),
-            Message::Handoff { id, epoch, .. } => (*id, *epoch, EpochFence::Ring),
+            Message::Handoff { id, epoch, .. } | Message::FindAbsent { id, epoch, .. } => {
+                (*id, *epoch, EpochFence::Ring)
+            }
             Message::ReadRange { id, epoch, request } if request.fence != EpochFence::Off => {
                 (*id, *epoch, request.fence)
             }
@@ -184,6 +186,7 @@ impl RingChange {
             | Message::Receipt { .. }
             | Message::BaseMissing { .. }
             | Message::Fetched { .. }
+            | Message::FoundAbsent { .. }
             | Message::ReadRange { .. }
             | Message::RangePage { .. }
             | Message::StaleEntries { .. }

@@ -15,7 +15,7 @@ use crate::{
     message::{
         anti_entropy::*,
         feed::*,
-        fetch::{Fetch, Fetched},
+        fetch::*,
         gc::*,
         handoff::*,
         hint::*,
@@ -159,6 +159,17 @@ fn range_reads() -> Vec<Message> {
         watch(WatchRequest::Begin(interest)),
         watch(WatchRequest::Renew(interest)),
         Message::Watching { id: ID },
+        Message::FindAbsent {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            request: FindAbsent {
+                keys: vec![record_key()],
+            },
+        },
+        Message::FoundAbsent {
+            id: ID,
+            absent: vec![true],
+        },
         Message::Notify { id: ID },
         Message::StaleEntries { entries: vec![KEY] },
     ];

@@ -4,6 +4,7 @@
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
 mod settings;
+mod writes;
 
 use std::{
     cell::RefCell,
@@ -18,9 +19,11 @@ use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use quorate_server::view::{self, data::BucketKeyView};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name, Restore};
 use serde_json::json;
-use tokio::task::JoinSet;
 
-use self::settings::{Replicas, create, floor_above, options, raise};
+use self::{
+    settings::{Replicas, create, floor_above, options, raise},
+    writes::RestoreWrites,
+};
 use super::{
     access::{self, AccessPlan, AccessScope},
     cluster,
@@ -31,7 +34,7 @@ use super::{
 };
 use crate::cli::{
     bulk::{
-        batcher::{Batchers, KEYS_IN_PROGRESS},
+        batcher::Batchers,
         checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
         record::{BulkRecord, Purpose, RecordResult, RecordWriter, RestoreStart, still_exists},
@@ -45,8 +48,6 @@ use crate::cli::{
     },
 };
 
-/// The most bytes of keys and values that are being written.
-const BYTES: u64 = 64 << 20;
 /// The maximum number of keys that are listed because they could not be written.
 const FAILURES_SHOWN: usize = 10;
 
@@ -498,8 +499,9 @@ impl RestoreArgs {
         let settings = &goal.part.settings;
         let mut selection = goal.keys.selection();
         let damage = RefCell::new(BackupDamage::default());
-        let mut writes = JoinSet::new();
-        let mut bytes = 0;
+        let mut writes = apply
+            .clone()
+            .map(|apply| RestoreWrites::new(apply, checkpoint, tally));
         for ((_, key), found) in chain.records(&settings.name, &damage) {
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
@@ -514,7 +516,7 @@ impl RestoreArgs {
                     continue;
                 }
             };
-            let Some(apply) = &apply else {
+            let Some(writes) = &mut writes else {
                 let outcome = if start.is_some_and(|start| record.has_expired(start.now_ms())) {
                     Ok(RecordResult::Expired)
                 } else {
@@ -523,26 +525,10 @@ impl RestoreArgs {
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
-            bytes += record.bytes();
-            let checkpoint = checkpoint.clone();
-            let apply = apply.clone();
-            let tally = tally.clone();
-            writes.spawn(async move {
-                let outcome = apply.run(&record, &tally).await;
-                if let Err(failure) = &outcome {
-                    checkpoint.note_failure(failure);
-                }
-                tally.done(1);
-                (record, outcome)
-            });
-            while (writes.len() >= usize::from(KEYS_IN_PROGRESS) || bytes >= BYTES)
-                && let Some(written) = writes.join_next().await
-            {
-                bytes -= counts.take(written, sum)?;
-            }
+            writes.push(record, &mut counts, sum).await?;
         }
-        while let Some(written) = writes.join_next().await {
-            counts.take(written, sum)?;
+        if let Some(writes) = writes {
+            writes.finish(&mut counts, sum).await?;
         }
         if let Some(apply) = &apply {
             still_exists(&apply.client, &apply.bucket).await?;

@@ -113,7 +113,7 @@ impl ImportLine {
         }
     }
 
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         let siblings = self
             .siblings
             .iter()

@@ -43,6 +43,8 @@ pub(super) struct QueuedLine {
     pub(super) line: ImportLine,
     /// True if an earlier line is known to have the same key.
     pub(super) repeats_key: bool,
+    /// The operation id of the line's write in a page, if its outcome is unknown.
+    pub(super) unsettled: Option<OpId>,
     pub(super) _room: OwnedSemaphorePermit,
 }
 
@@ -144,13 +146,14 @@ impl ImportWorker {
         while let Some(QueuedLine {
             line,
             repeats_key,
+            unsettled,
             _room,
         }) = jobs.recv().await
         {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.record_result(&superseded, Ok(()))?;
             }
-            let written = self.write(&line, repeats_key).await;
+            let written = self.write(&line, repeats_key, unsettled).await;
             if matches!(written, Ok(FirstWrite::Before))
                 && let Ok(room) = self.postponed_room.try_acquire_many(line.kib())
             {
@@ -175,6 +178,27 @@ impl ImportWorker {
         Ok(())
     }
 
+    /// True if some worker holds a line back until the end.
+    pub(super) fn has_postponed_lines(&self) -> bool {
+        self.postponed_room.available_permits() < POSTPONED_KIB
+    }
+
+    /// Returns the first write of a line for a page. It is the write that a worker would begin with.
+    pub(super) fn put_for_page(&self, line: &ImportLine) -> Option<(Put, OpId)> {
+        if let Some(apply) = &self.apply {
+            apply.put_for_page(&BulkRecord {
+                key: line.key.clone(),
+                siblings: line.siblings.clone(),
+            })
+        } else if self.mode == Mode::Document {
+            let op = self.client.op_id();
+            Some((tools::first_attempt(self.put(line), op).sloppy(false), op))
+        } else {
+            let op = operation(&self.scope, line, None);
+            Some((self.put(line).op_id(op).if_absent(), op))
+        }
+    }
+
     /// Counts an input line as imported or failed.
     fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
         match result {
@@ -192,7 +216,12 @@ impl ImportWorker {
         Ok(())
     }
 
-    async fn write(&self, line: &ImportLine, repeats_key: bool) -> Result<FirstWrite, Failure> {
+    async fn write(
+        &self,
+        line: &ImportLine,
+        repeats_key: bool,
+        unsettled: Option<OpId>,
+    ) -> Result<FirstWrite, Failure> {
         if let (Some(apply), LineSource::Values) = (&self.apply, self.source) {
             return self.set_counter(apply, line).await.map(|_| FirstWrite::Yes);
         }
@@ -202,7 +231,7 @@ impl ImportWorker {
                 siblings: line.siblings.clone(),
             };
             if matches!(
-                apply.run(&record, &self.tally).await?,
+                apply.run(&record, unsettled, &self.tally).await?,
                 RecordResult::Expired
             ) {
                 self.tally.expired();
@@ -210,7 +239,10 @@ impl ImportWorker {
             return Ok(FirstWrite::Yes);
         }
         if self.mode == Mode::Document {
-            return self.put_document(line).await.map(|()| FirstWrite::Yes);
+            return self
+                .put_document(line, unsettled)
+                .await
+                .map(|()| FirstWrite::Yes);
         }
         if repeats_key {
             return Ok(FirstWrite::Taken);
@@ -282,10 +314,17 @@ impl ImportWorker {
     }
 
     /// Replaces a document. The node reads it first; with a sloppy quorum, it might do without that read.
-    async fn put_document(&self, line: &ImportLine) -> Result<(), Failure> {
-        let op = self.client.op_id();
+    async fn put_document(
+        &self,
+        line: &ImportLine,
+        unsettled: Option<OpId>,
+    ) -> Result<(), Failure> {
+        let op = unsettled.unwrap_or_else(|| self.client.op_id());
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
-        let mut put = tools::first_attempt(self.put(line), op);
+        let mut put = match unsettled {
+            Some(_) => self.put(line).again(op),
+            None => tools::first_attempt(self.put(line), op),
+        };
         while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
             attempts.again(failure).await?;
             put = self.put(line).again(op);

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use quorate_client::{Client, Context, Put, tools};
+use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_core::model::versions::mode::restore::SKEW_MAX_MS;
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
@@ -130,9 +130,12 @@ pub(crate) struct RecordWriter {
 /// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
 /// applies the write once.
 macro_rules! send {
-    ($batcher:expr, $id:expr, $attempts:expr, $write:expr) => {{
+    ($batcher:expr, $id:expr, $attempts:expr, $write:expr) => {
+        send!($batcher, $id, $attempts, $write, tools::first_attempt)
+    };
+    ($batcher:expr, $id:expr, $attempts:expr, $write:expr, $begin:expr) => {{
         let id = $id;
-        let mut result = $batcher.send(tools::first_attempt($write, id)).await;
+        let mut result = $batcher.send($begin($write, id)).await;
         loop {
             match result {
                 Ok(_) => break Ok(()),
@@ -151,10 +154,33 @@ macro_rules! send {
 pub(super) mod counter;
 
 impl RecordWriter {
+    /// Returns the write that creates the record's key as part of a page, if one write suffices.
+    pub(crate) fn put_for_page(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
+        let may_have_expired = |value: &BulkSibling| {
+            value
+                .expires_at_ms
+                .is_some_and(|at_ms| !(1..at_ms).contains(&tools::time_ms(&self.client)))
+        };
+        // Any writer may import, and one restore request would get a whole page denied.
+        let is_import = matches!(self.purpose, Purpose::Import | Purpose::ImportExport);
+        if is_import && self.uses_restore_request(record)
+            || record.siblings.iter().any(may_have_expired)
+        {
+            return None;
+        }
+        let mut record = record.clone();
+        record.siblings.sort_unstable();
+        let put = self.put_of(&record, record.siblings.first()?, None).ok()?;
+        let id = self.client.op_id();
+        Some((tools::first_attempt(put, id), id))
+    }
+
     /// Writes a record to the bucket. A restore reads the key again if a client writes it meanwhile.
+    /// `unsettled` is the operation id of a write in a page whose outcome is unknown.
     pub(crate) async fn run(
         &self,
         record: &BulkRecord,
+        mut unsettled: Option<OpId>,
         tally: &BulkTally,
     ) -> Result<RecordResult, Failure> {
         let mut record = record.clone();
@@ -179,8 +205,9 @@ impl RecordWriter {
                 .set_counter(&record, &value.value, expiry, &mut attempts)
                 .await;
         }
-        let mut reads =
-            self.dry_run || record.siblings.is_empty() || self.reads_first.load(Ordering::Relaxed);
+        let mut reads = self.dry_run
+            || record.siblings.is_empty()
+            || unsettled.is_none() && self.reads_first.load(Ordering::Relaxed);
         loop {
             let (outcome, seen) = if reads {
                 self.compare(&record, self.read(&record, &mut attempts).await?)
@@ -190,7 +217,10 @@ impl RecordWriter {
             if self.dry_run || matches!(outcome, RecordResult::Same | RecordResult::Kept) {
                 return Ok(outcome);
             }
-            let Err(failure) = self.write(&record, seen, &mut attempts).await else {
+            let Err(failure) = self
+                .write(&record, seen, unsettled.take(), &mut attempts)
+                .await
+            else {
                 return Ok(outcome);
             };
             if !matches!(
@@ -283,11 +313,34 @@ impl RecordWriter {
         }
     }
 
+    fn put_of(
+        &self,
+        record: &BulkRecord,
+        first: &BulkSibling,
+        seen: Option<&Context>,
+    ) -> Result<Put, Failure> {
+        let Self { client, bucket, .. } = self;
+        let put = if self.uses_restore_request(record) {
+            restore_request(client, bucket, record, self.began)?.context(seen)
+        } else if seen.is_some() {
+            tools::blind(put(client, bucket, &record.key, first)).context(seen)
+        } else {
+            put(client, bucket, &record.key, first).if_absent()
+        };
+        // A fallback does not know which values the key's replicas have.
+        Ok(if self.is_strong() {
+            put
+        } else {
+            put.sloppy(false)
+        })
+    }
+
     /// Replaces the values that were `seen` with those of the record. Without a context, the key must be new.
     async fn write(
         &self,
         record: &BulkRecord,
         seen: Option<Context>,
+        unsettled: Option<OpId>,
         attempts: &mut Attempts<'_>,
     ) -> Result<(), Failure> {
         let Self { client, bucket, .. } = self;
@@ -304,18 +357,14 @@ impl RecordWriter {
             );
         };
         let restores = self.uses_restore_request(record);
-        let mut put = if restores {
-            restore_request(client, bucket, record, self.began)?.context(&seen)
-        } else if seen.is_some() {
-            tools::blind(put(client, bucket, &record.key, first)).context(&seen)
+        let put = self.put_of(record, first, seen.as_ref())?;
+        let id = unsettled.unwrap_or_else(|| client.op_id());
+        let begin = if unsettled.is_some() {
+            Put::again
         } else {
-            put(client, bucket, &record.key, first).if_absent()
+            tools::first_attempt
         };
-        if !self.is_strong() {
-            // A fallback does not know which values the key's replicas have.
-            put = put.sloppy(false);
-        }
-        send!(self.batchers.puts, client.op_id(), attempts, put.clone()).map_err(|failure| {
+        send!(self.batchers.puts, id, attempts, put.clone(), begin).map_err(|failure| {
             if restores && self.purpose == Purpose::ImportExport && failure.code == ErrorCode::Denied {
                 return Failure::usage(format!(
                     "the key was not changed, because siblings, conflicts and oversized documents are \

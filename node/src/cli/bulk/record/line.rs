@@ -222,6 +222,15 @@ impl BulkRecord {
         let values = self.siblings.iter().map(BulkSibling::bytes);
         (self.key.bytes() + values.sum::<usize>()) as u64
     }
+
+    /// Returns about how much memory the record takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let values = self
+            .siblings
+            .iter()
+            .map(|value| size_of::<BulkSibling>() + value.bytes());
+        size_of::<Self>() + self.key.bytes() + values.sum::<usize>()
+    }
 }
 
 /// Decodes a key and an optional sort key, each given either as text or as base64.

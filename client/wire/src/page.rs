@@ -1,0 +1,90 @@
+//! Pages of writes, which create many keys in one operation.
+
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{Error as _, SeqAccess, Visitor},
+};
+
+use crate::request::WriteRequest;
+
+/// The maximum number of writes in a [`PageRequest`].
+pub const PAGE_WRITES_MAX: usize = 256;
+
+/// Applies puts and restores to keys that have no record yet. A page is not atomic. The node
+/// [skips](PageOutcome::Skipped) every write that it cannot apply as part of the page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PageRequest {
+    /// The name of the bucket of all writes.
+    pub bucket: String,
+    /// At most [`PAGE_WRITES_MAX`] writes without a context, in any order. Their own timeouts are ignored.
+    #[serde(deserialize_with = "bounded_writes")]
+    pub writes: Vec<WriteRequest>,
+    /// Milliseconds left until the request's deadline.
+    pub timeout_ms: u32,
+}
+
+impl PageRequest {
+    /// True if any write is a restore, so that the page needs the role `admin`.
+    #[must_use]
+    pub fn has_restores(&self) -> bool {
+        self.writes.iter().any(|write| write.restore.is_some())
+    }
+
+    /// Returns the size of the keys and their first values.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let bytes = |write: &WriteRequest| {
+            write.key.len() + write.sort.len() + write.value.as_deref().map_or(0, <[u8]>::len)
+        };
+        self.writes.iter().map(bytes).sum()
+    }
+}
+
+/// The result of a [`PageRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageReply {
+    /// The outcome of each write, in the order of the request.
+    pub outcomes: Vec<PageOutcome>,
+    /// The names of the replicas of the page's keys.
+    pub replicas: Vec<String>,
+}
+
+/// The outcome of one write of a page.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PageOutcome {
+    /// The write has reached its quorum. The numbers are the positions in [`PageReply::replicas`] of the nodes
+    /// that have stored it.
+    Written(Vec<usize>),
+    /// Nothing was applied. Send the write as a request of its own, which also reports any error.
+    Skipped,
+    /// The write may have been applied. Retry it as a request of its own, with the same operation id.
+    Unknown,
+}
+
+/// Stops at the limit, because a decoded write can take many times the memory of its encoding.
+fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest>, D::Error> {
+    struct Writes;
+    impl<'de> Visitor<'de> for Writes {
+        type Value = Vec<WriteRequest>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "at most {PAGE_WRITES_MAX} writes")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+            let mut writes = Vec::new();
+            while let Some(write) = items.next_element()? {
+                if writes.len() == PAGE_WRITES_MAX {
+                    return Err(A::Error::invalid_length(PAGE_WRITES_MAX + 1, &self));
+                }
+                writes.push(write);
+            }
+            Ok(writes)
+        }
+    }
+    from.deserialize_seq(Writes)
+}

@@ -1,0 +1,495 @@
+//! Coordinates a page of writes to new keys as one operation.
+//!
+//! 1. Each replica reports which of its keys it lacks (`lookup`). This is the quorum read of all the writes.
+//! 2. For the keys that no replica has, the coordinator creates ordinary versions in one store write.
+//! 3. It sends each replica one page of records, as a handoff does, and counts the receipts for each key.
+//!
+//! So each key goes through the steps of a put whose quorum read has found nothing, and concurrent writes
+//! merge with it as usual. A page has no other cases. It skips a write that is invalid, finds a record, or
+//! needs forwarding, a fallback or another site, and it ends when the configuration changes. The client sends
+//! the remaining writes one by one.
+
+pub(crate) mod lookup;
+
+use std::time::Duration;
+
+use litemap::LiteMap;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{
+    ErrorBody, PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, Update, WriteRequest,
+};
+
+use self::lookup::Lookup;
+use crate::{
+    cluster::owners::SiteScope,
+    effect::{event::Event, notice::Notice},
+    message::{
+        Principal, Verdict,
+        fetch::FindAbsent,
+        handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord},
+    },
+    model::{
+        gate,
+        gc_epoch::GcEpoch,
+        quorum::{Nodes, Quorum, Threshold},
+        versions::{Dot, VersionSet, counter::Answer},
+    },
+    replica::{Caller, Done, Job, OpHandle},
+    runtime::{
+        context::{Cx, Origin},
+        gather::Gather,
+        operation::{Flow, Input, Operation, Operations, Reply, Tags},
+        resend::Resend,
+    },
+    serve::{
+        put::READ_AGE_MAX,
+        validate::{Arrival, EventualWrite, ValidWrite, validate},
+    },
+};
+
+/// How long a step that has its quorums waits for the other reachable replicas. Without this backpressure,
+/// the slowest replica would fall behind until it rejects pages.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
+/// The first pause before records are sent again.
+const RESEND_PAUSE: Duration = Duration::from_millis(500);
+
+const _: () = assert!(PAGE_WRITES_MAX <= HANDOFF_RECORDS_MAX);
+
+/// One write of a page.
+#[derive(Debug)]
+struct Entry {
+    /// The position in the request.
+    position: usize,
+    write: EventualWrite,
+    quorum: Quorum,
+    /// The GC epoch when the page began.
+    gc_epoch: GcEpoch,
+    /// The replicas that lack the key, or after the lookup, those that have stored the write.
+    votes: Nodes,
+    /// True if the write is certain to create no version.
+    is_skipped: bool,
+    dot: Option<Dot>,
+    record: bytes::Bytes,
+}
+
+impl Entry {
+    /// Returns `None` if the write cannot be part of a page.
+    fn new(
+        cx: &Cx<'_>,
+        principal: &Principal,
+        position: usize,
+        mut request: WriteRequest,
+    ) -> Option<Self> {
+        let arrival = if request.restore.is_some() {
+            Arrival::Restore
+        } else {
+            Arrival::Put
+        };
+        let Ok(ValidWrite::Eventual(write)) = validate(cx, principal, &mut request, arrival) else {
+            return None;
+        };
+        let (cluster, key) = (cx.cluster, &write.record_key);
+        let quorum = cluster.joint_quorum(key, write.threshold, SiteScope::local(cluster.me));
+        let reaches = |node| cluster.reaches(node);
+        let needs_hint = write.sloppy
+            && !quorum.voters().all(reaches)
+            && !cluster.reachable_fallbacks(key, quorum.owners()).is_empty();
+        let needs_relay = cluster.has_several_sites()
+            && cluster
+                .owners_in_both_rings(key)
+                .iter()
+                .any(|node| cluster.is_in_remote_site(*node));
+        let fits = request.update == Update::Set
+            && request.context.is_none()
+            && quorum.owners().contains(&cluster.me)
+            && quorum.is_met(reaches);
+        let gc_epoch = cx.replica.gc_epoch(key.token);
+        (fits && !needs_hint && !needs_relay).then(|| Self {
+            position,
+            write,
+            quorum,
+            gc_epoch,
+            votes: Nodes::new(),
+            is_skipped: false,
+            dot: None,
+            record: bytes::Bytes::new(),
+        })
+    }
+
+    /// True if the votes meet each read quorum that a single write might use.
+    fn has_read_quorum(&self) -> bool {
+        [
+            self.write.threshold.overlapping(),
+            Threshold::of_reads(&self.write.bucket.info),
+        ]
+        .into_iter()
+        .all(|threshold| {
+            self.quorum
+                .with(threshold)
+                .is_met(|node| self.votes.contains(&node))
+        })
+    }
+
+    fn has_write_quorum(&self) -> bool {
+        self.quorum.is_met(|node| self.votes.contains(&node))
+    }
+}
+
+#[derive(Debug)]
+enum PagePhase {
+    /// The replicas look for the keys. Their answers are too old from this instant on.
+    Looking(Lookup, Instant),
+    /// The local replica has yet to create or reject this many versions.
+    Minting(usize),
+    Replicating,
+}
+
+#[derive(Debug)]
+struct PageOp {
+    handle: OpHandle,
+    origin: Origin,
+    /// The number of writes in the request.
+    count: usize,
+    /// In the order of their keys.
+    entries: Vec<Entry>,
+    /// For each replica, the indexes of the entries that the current step concerns.
+    shares: LiteMap<NodeId, Vec<usize>>,
+    phase: PagePhase,
+    lookups: Gather<FindAbsent, ()>,
+    copies: Gather<Handoff, ()>,
+    /// The jobs of the local replica that have not ended.
+    open_jobs: usize,
+    /// When the current step stops waiting for the replicas that its quorums do not need.
+    stragglers_until: Option<Instant>,
+    deadline: Instant,
+}
+
+/// Starts a page. Fails only if the cluster version is too low.
+pub(super) fn begin(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    principal: &Principal,
+    request: PageRequest,
+) -> Result<(), ErrorBody> {
+    gate::WRITE_PAGES.require(cx.cluster.version())?;
+    let count = request.writes.len();
+    let mut entries = Vec::with_capacity(count);
+    for (position, write) in request.writes.into_iter().enumerate() {
+        // Access was checked only for the page's bucket.
+        if write.bucket == request.bucket {
+            entries.extend(Entry::new(cx, principal, position, write));
+        }
+    }
+    entries.sort_by(|left, right| left.write.record_key.cmp(&right.write.record_key));
+    entries.dedup_by(|left, right| left.write.record_key == right.write.record_key);
+    let handle = cx.out.new_handle();
+    let keys = entries.iter().map(|entry| entry.write.record_key.clone());
+    let Some(lookup) = Lookup::start(cx, handle, keys.collect()) else {
+        let outcomes = vec![PageOutcome::Skipped; count];
+        cx.reply(
+            origin,
+            Response::Page(PageReply {
+                outcomes,
+                replicas: Vec::new(),
+            }),
+        );
+        return Ok(());
+    };
+    let mut op = PageOp {
+        handle,
+        origin,
+        count,
+        shares: shares(&entries),
+        entries,
+        phase: PagePhase::Looking(lookup, cx.now.mono + READ_AGE_MAX),
+        lookups: Gather::new(handle),
+        copies: Gather::secondary(handle),
+        open_jobs: 0,
+        stragglers_until: None,
+        deadline: cx.cluster.deadline(request.timeout_ms),
+    };
+    for (node, share) in op.shares.iter().filter(|(node, _)| **node != cx.cluster.me) {
+        let keys = share
+            .iter()
+            .map(|index| op.entries[*index].write.record_key.clone())
+            .collect();
+        op.lookups.ask(cx, *node, FindAbsent { keys });
+    }
+    operations.register(handle, op);
+    Ok(())
+}
+
+/// Ends all pages, because this node's records are quarantined.
+pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
+    for handle in operations.handles_of_type::<PageOp>() {
+        if let Some(page) = operations.get::<PageOp>(handle) {
+            let flow = page.abandon(cx);
+            operations.reschedule_or_remove(handle, flow);
+        }
+    }
+}
+
+fn shares(entries: &[Entry]) -> LiteMap<NodeId, Vec<usize>> {
+    let mut shares: LiteMap<_, Vec<_>> = LiteMap::new();
+    for (index, entry) in entries
+        .iter()
+        .enumerate()
+        .filter(|(_, entry)| !entry.is_skipped)
+    {
+        for node in entry.quorum.voters() {
+            shares.entry(node).or_default().push(index);
+        }
+    }
+    shares
+}
+
+impl PageOp {
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+        if matches!(self.phase, PagePhase::Looking(..)) {
+            if let Some((node, absent)) = self.lookups.accept(cx, reply) {
+                self.lookups.record(node, ());
+                for (index, is_absent) in self.shares[&node].iter().zip(absent) {
+                    self.entries[*index].is_skipped |= !is_absent;
+                    self.entries[*index].votes.push(node);
+                }
+            }
+        } else if let Some((node, receipt)) = self.copies.accept(cx, reply) {
+            self.copies.record(node, ());
+            for (index, (verdict, _)) in self.shares[&node].iter().zip(receipt.verdicts) {
+                if verdict == Verdict::Durable {
+                    self.entries[*index].votes.push(node);
+                }
+            }
+        }
+    }
+
+    /// Begins the next step, or responds, if the current step is complete.
+    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let reaches = |node| cx.cluster.reaches(node);
+        match self.phase {
+            PagePhase::Looking(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
+            PagePhase::Looking(..) if self.lookups.has_answered(cx.cluster.me) => {
+                let is_complete = !self.lookups.pending().any(reaches);
+                if is_complete || self.has_waited_enough(cx, Entry::has_read_quorum) {
+                    cx.together(|cx| self.mint(cx));
+                    return self.advance(cx);
+                }
+            }
+            PagePhase::Minting(0) => {
+                self.replicate(cx);
+                return self.advance(cx);
+            }
+            PagePhase::Replicating => {
+                let is_complete = self.open_jobs == 0 && !self.copies.pending().any(reaches);
+                if is_complete || self.has_waited_enough(cx, Entry::has_write_quorum) {
+                    return self.finish(cx);
+                }
+            }
+            PagePhase::Looking(..) | PagePhase::Minting(_) => {}
+        }
+        self.wait()
+    }
+
+    fn has_waited_enough(&mut self, cx: &Cx<'_>, has_quorum: fn(&Entry) -> bool) -> bool {
+        if self.stragglers_until.is_none()
+            && self
+                .entries
+                .iter()
+                .all(|entry| entry.is_skipped || has_quorum(entry))
+        {
+            self.stragglers_until = Some(cx.now.mono + STRAGGLER_WAIT);
+        }
+        self.stragglers_until
+            .is_some_and(|until| until <= cx.now.mono)
+    }
+
+    /// Creates the versions. The keys are idle and need no read, so no job can be left waiting in a queue.
+    fn mint(&mut self, cx: &mut Cx<'_>) {
+        let PagePhase::Looking(lookup, _) = &self.phase else {
+            return;
+        };
+        for (number, entry) in (0..).zip(&mut self.entries) {
+            if !entry.is_skipped
+                && entry.has_read_quorum()
+                && lookup.prove_absent(cx, number as usize)
+                && let Ok(mut intent) =
+                    entry
+                        .write
+                        .intent(cx, Some(VersionSet::new()), entry.gc_epoch)
+            {
+                intent.is_known_absent = true;
+                let job = Job::Coordinate(Box::new(intent));
+                cx.submit_for(
+                    Caller::Item(self.handle, number),
+                    &entry.write.record_key,
+                    job,
+                );
+                self.open_jobs += 1;
+            } else {
+                entry.is_skipped = true;
+            }
+            entry.votes.clear();
+        }
+        self.stragglers_until = None;
+        self.phase = PagePhase::Minting(self.open_jobs);
+    }
+
+    fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &Done) {
+        let entry = &mut self.entries[index];
+        if let PagePhase::Minting(left) = &mut self.phase
+            && entry.record.is_empty()
+        {
+            *left -= 1;
+        }
+        if let Done::Coordinated {
+            dot, rule, stored, ..
+        } = done
+        {
+            entry.dot = *dot;
+            entry.record = stored.bytes.clone();
+            let state = &stored.record.version_set;
+            if let Some(dot) = *dot {
+                cx.out.event(Event::Minted {
+                    key: entry.write.record_key.clone(),
+                    dot,
+                    op: entry.write.op,
+                    stamp: state.stamp(),
+                    end: state.rules().window_end(dot),
+                    rule: *rule,
+                });
+            }
+            return;
+        }
+        self.open_jobs -= 1;
+        // If the disk rejects a version that exists already, other replicas may still store it.
+        entry.is_skipped = entry.record.is_empty();
+        if matches!(done, Done::Stored { .. }) && cx.may_acknowledge() {
+            entry.votes.push(cx.cluster.me);
+        }
+    }
+
+    fn replicate(&mut self, cx: &mut Cx<'_>) {
+        self.phase = PagePhase::Replicating;
+        self.shares = shares(&self.entries);
+        for (node, share) in self
+            .shares
+            .iter()
+            .filter(|(node, _)| **node != cx.cluster.me)
+        {
+            let records = share.iter().map(|index| {
+                let entry = &self.entries[*index];
+                HandoffRecord {
+                    key: entry.write.record_key.clone(),
+                    record: entry.record.clone(),
+                    hash: None,
+                    gc_epoch: entry.gc_epoch,
+                }
+            });
+            self.copies.ask(
+                cx,
+                *node,
+                Handoff {
+                    records: records.collect(),
+                },
+            );
+        }
+        self.copies.set_timer(cx, Resend::new(RESEND_PAUSE));
+    }
+
+    /// Responds without counting any copy, because the nodes that have them may lose them.
+    fn abandon(&mut self, cx: &mut Cx<'_>) -> Flow {
+        for entry in &mut self.entries {
+            entry.votes.clear();
+        }
+        self.finish(cx)
+    }
+
+    fn finish(&self, cx: &mut Cx<'_>) -> Flow {
+        let mut outcomes = vec![PageOutcome::Skipped; self.count];
+        let has_minted = !matches!(self.phase, PagePhase::Looking(..));
+        for entry in self
+            .entries
+            .iter()
+            .filter(|entry| has_minted && !entry.is_skipped)
+        {
+            let (outcome, answer) = if entry.has_write_quorum() {
+                let holders = entry
+                    .votes
+                    .iter()
+                    .filter_map(|node| self.shares.find_index(node).ok());
+                (
+                    PageOutcome::Written(holders.collect()),
+                    Answer::Acknowledged,
+                )
+            } else {
+                (PageOutcome::Unknown, Answer::Missing)
+            };
+            outcomes[entry.position] = outcome;
+            if let Some(dot) = entry.dot {
+                cx.replica.record_increment_outcome(dot, answer);
+            }
+        }
+        let replicas = self
+            .shares
+            .keys()
+            .map(|node| cx.cluster.name(*node))
+            .collect();
+        cx.finish(
+            self.origin,
+            Response::Page(PageReply { outcomes, replicas }),
+        )
+    }
+}
+
+impl Operation for PageOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Notice(Notice::Item(number, done)) => {
+                self.on_job_done(cx, number as usize, &done);
+                // Checking all quorums after every job would take quadratic time.
+                if matches!(self.phase, PagePhase::Replicating) && self.open_jobs > 0 {
+                    return self.wait();
+                }
+            }
+            Input::Notice(notice) => {
+                if let PagePhase::Looking(lookup, _) = &mut self.phase
+                    && lookup.on_notice(cx, notice)
+                {
+                    // `mint` checks this node's own answer, at the last moment.
+                    self.lookups.record(cx.cluster.me, ());
+                    for entry in &mut self.entries {
+                        entry.votes.push(cx.cluster.me);
+                    }
+                }
+            }
+            Input::Timeout if self.deadline <= cx.now.mono => return self.finish(cx),
+            Input::Timeout => self.copies.resend_if_due(cx),
+            Input::Cancel if matches!(self.phase, PagePhase::Looking(..)) => {
+                return self.finish(cx);
+            }
+            Input::Replan => return self.abandon(cx),
+            Input::Cancel | Input::Refresh => {}
+        }
+        self.advance(cx)
+    }
+
+    fn wait(&self) -> Flow {
+        let until = self
+            .stragglers_until
+            .map_or(self.deadline, |until| until.min(self.deadline));
+        match self.phase {
+            PagePhase::Looking(_, stale_at) => Flow::Until(until.min(stale_at)),
+            PagePhase::Minting(_) | PagePhase::Replicating => self.copies.wait(until),
+        }
+    }
+
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,219 @@
+//! Tests pages on one node, whose peers and disk the tests simulate.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use quorate_ring::ClusterVersion;
+use quorate_wire::{
+    PageOutcome::{Skipped, Unknown, Written},
+    Request,
+};
+
+use super::*;
+use crate::{
+    message::{Message, RpcId, handoff::Receipt},
+    model::versions::VersionVector,
+    node::fixture::{Fixture, moving, node},
+    storage::Command,
+};
+
+fn cluster() -> Fixture {
+    let mut fixture = Fixture::new(3);
+    fixture.adopt(&fixture.config().with_version(ClusterVersion::V2));
+    fixture.sent.clear();
+    fixture.store_log = Some(Vec::new());
+    fixture
+}
+
+/// Returns a page for the keys "0", "1" and so on.
+fn page(count: u128) -> PageRequest {
+    let write = |number: u128| WriteRequest {
+        bucket: "default".to_owned(),
+        key: number.to_string().into(),
+        value: Some("paged".into()),
+        op_id: (1_000 + number).to_be_bytes().to_vec().into(),
+        ..WriteRequest::default()
+    };
+    PageRequest {
+        bucket: "default".to_owned(),
+        writes: (0..count).map(write).collect(),
+        timeout_ms: 5_000,
+    }
+}
+
+/// Both peers answer their one lookup. Only n3 has a key, the given one.
+fn answer_lookups(fixture: &mut Fixture, held: &str) {
+    let lookups = fixture.take(|message| match message {
+        Message::FindAbsent { id, request, .. } => Some((*id, request.keys.clone())),
+        _ => None,
+    });
+    assert_eq!(lookups.len(), 2);
+    for (peer, (id, keys)) in lookups {
+        let absent = keys
+            .iter()
+            .map(|key| peer != node(3) || key.key != held)
+            .collect();
+        fixture.answer(peer, Message::FoundAbsent { id, absent });
+    }
+}
+
+/// Both peers answer their one page of records. n3 fails to store one key.
+fn answer_copies(fixture: &mut Fixture, rejected: &str) {
+    let copies = fixture.take(|message| match message {
+        Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
+        _ => None,
+    });
+    assert_eq!(copies.len(), 2);
+    for (peer, (id, records)) in copies {
+        let verdicts = records.iter().map(|sent| {
+            let fails = peer == node(3) && sent.key.key == rejected;
+            (
+                if fails {
+                    Verdict::Failed(String::new())
+                } else {
+                    Verdict::Durable
+                },
+                VersionVector::new(),
+            )
+        });
+        let reply = Receipt {
+            verdicts: verdicts.collect(),
+            share: 0,
+        };
+        fixture.answer(peer, Message::Receipt { id, reply });
+    }
+}
+
+fn outcomes(fixture: &Fixture, request: u64) -> &[PageOutcome] {
+    match fixture.reply(request) {
+        Some(Response::Page(reply)) => &reply.outcomes,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn commands(fixture: &Fixture) -> Vec<&'static str> {
+    let name = |command: &Command| match command {
+        Command::Read { .. } => "read",
+        Command::ReadMany { .. } => "read many",
+        Command::Scan { .. } => "scan",
+        Command::Write { .. } => "write",
+    };
+    fixture.store_log.iter().flatten().map(name).collect()
+}
+
+#[test]
+fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
+    let mut fixture = cluster();
+    let request = fixture.ask(Request::Page(page(256)));
+    answer_lookups(&mut fixture, "");
+    answer_copies(&mut fixture, "");
+    assert!(
+        outcomes(&fixture, request)
+            .iter()
+            .all(|outcome| matches!(outcome, Written(on) if on.len() == 3))
+    );
+    assert_eq!(commands(&fixture), ["scan", "write"]);
+    assert_eq!(fixture.sent, []);
+}
+
+#[test]
+fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_between() {
+    let mut fixture = cluster();
+    let records = (0..256)
+        .map(|number| number.to_string())
+        .map(|key| HandoffRecord {
+            key: fixture.record_key(&key),
+            record: fixture.record(&key, "paged"),
+            hash: None,
+            gc_epoch: GcEpoch::ZERO,
+        });
+    let mut records: Vec<_> = records.collect();
+    records.sort_by_key(|sent| sent.key.clone());
+    let keys = records.iter().map(|sent| sent.key.clone()).collect();
+    let (id, epoch) = (RpcId(1), fixture.config().epoch);
+    fixture.hear(
+        2,
+        Message::FindAbsent {
+            id,
+            epoch,
+            request: FindAbsent { keys },
+        },
+    );
+    fixture.put("7", |_| {});
+    fixture.hear(
+        2,
+        Message::Handoff {
+            id,
+            epoch,
+            request: Handoff { records },
+        },
+    );
+    assert_eq!(commands(&fixture), ["scan", "write", "write"]);
+    assert_eq!(
+        fixture.stored("7").unwrap().version_set.siblings().count(),
+        2
+    );
+}
+
+#[test]
+fn a_dense_range_takes_one_more_command() {
+    let mut fixture = cluster();
+    for key in (128..1_000).map(|number| number.to_string()) {
+        fixture.plant(&key, fixture.record(&key, "old"));
+    }
+    let request = fixture.ask(Request::Page(page(256)));
+    answer_lookups(&mut fixture, "");
+    answer_copies(&mut fixture, "");
+    for (number, outcome) in outcomes(&fixture, request).iter().enumerate() {
+        assert_eq!(*outcome == Skipped, number >= 128);
+    }
+    assert_eq!(commands(&fixture), ["scan", "read many", "write"]);
+}
+
+#[test]
+fn a_write_that_cannot_be_applied_is_skipped_alone() {
+    let mut fixture = cluster();
+    let mut page = page(7);
+    page.writes[1].key = "0".into();
+    page.writes[2].value = None;
+    page.writes[3].bucket = "other".to_owned();
+    fixture.plant("4", "corrupt".into());
+    let request = fixture.ask(Request::Page(page));
+    fixture.put("5", |_| {});
+    answer_lookups(&mut fixture, "6");
+    answer_copies(&mut fixture, "");
+    assert!(matches!(outcomes(&fixture, request)[0], Written(_)));
+    assert_eq!(outcomes(&fixture, request)[1..], vec![Skipped; 6]);
+}
+
+#[test]
+fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
+    let mut fixture = cluster();
+    fixture.is_disk_full = true;
+    let request = fixture.ask(Request::Page(page(2)));
+    answer_lookups(&mut fixture, "");
+    answer_copies(&mut fixture, "1");
+    assert!(matches!(outcomes(&fixture, request), [Written(on), Unknown] if on.len() == 2));
+}
+
+#[test]
+fn nothing_is_written_without_a_read_quorum() {
+    let mut fixture = cluster();
+    let request = fixture.ask(Request::Page(page(1)));
+    fixture.pass(1_100);
+    answer_lookups(&mut fixture, "");
+    assert_eq!(outcomes(&fixture, request), [Skipped]);
+    assert_eq!(fixture.raw("0"), None);
+}
+
+#[test]
+fn a_ring_change_ends_a_page() {
+    let mut fixture = cluster();
+    let request = fixture.ask(Request::Page(page(1)));
+    answer_lookups(&mut fixture, "");
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    answer_copies(&mut fixture, "");
+    assert_eq!(outcomes(&fixture, request), [Unknown]);
+}

@@ -1,0 +1,94 @@
+//! Turns a validated write into the job that creates its version, for single writes and for pages.
+
+use quorate_wire::Limit;
+
+use crate::{
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            Admission, Stamp, VersionSet, VersionWrite,
+            mode::{FirstRead, Retries},
+        },
+    },
+    replica::Intent,
+    runtime::context::Cx,
+    serve::validate::EventualWrite,
+};
+
+impl EventualWrite {
+    pub(super) const fn reads_like_get(&self) -> bool {
+        matches!(self.effect.rules().first_read, FirstRead::LikeGet { .. })
+    }
+
+    /// True if a read of the bucket's R replicas finds each attempt of this write that this site has
+    /// acknowledged. A write that has seen an attempt in another site carries its id along.
+    fn read_quorum_sees_attempts(&self) -> bool {
+        let info = &self.bucket.info;
+        !self.sloppy && info.r.saturating_add(self.w) > info.n
+    }
+
+    /// Returns what the local replica must do. `base` is the result of the preceding quorum read, if any, and
+    /// `gc_epoch` is the GC epoch when that read began. Fails if the write needs a time that is not available.
+    pub(crate) fn intent(
+        &self,
+        cx: &mut Cx<'_>,
+        base: Option<VersionSet>,
+        gc_epoch: GcEpoch,
+    ) -> Result<Intent, Limit> {
+        let rules = self.bucket.rules();
+        let is_blind = self.effect.rules().needs_time && cx.cluster_time_ms().is_none();
+        if self.timing.lacks_time || is_blind {
+            return Err(Limit::ClocksCompared);
+        }
+        let stamp = rules.stamps_writes.then(|| cx.next_stamp()).transpose()?;
+        // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
+        // write then picks the same timestamp, so a later write replaces all its duplicates.
+        let stamp = stamp.map(|stamp| stamp.min(Stamp::at_ms(self.timing.issued_ms)));
+        let sent_ms = self.timing.sent_ms.unwrap_or(1);
+        // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
+        // forgotten.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let rules_of_write = self.effect.rules();
+        let least_ms = if rules_of_write.may_be_backdated && self.timing.retry {
+            0
+        } else if rules_of_write.keeps_date {
+            sent_ms
+        } else {
+            sent_ms.max(now_ms)
+        };
+        // If such a read has not found the write, it has not ended here, and may follow all that was found.
+        let is_as_new = base.is_some() && self.reads_like_get() && self.read_quorum_sees_attempts();
+        let version = VersionWrite {
+            op: self.op,
+            request_hash: self.request_hash,
+            context: self.context.clone(),
+            value: self.value.clone(),
+            content_type: self.content_type.clone(),
+            written_at_ms: self.timing.issued_ms.max(least_ms),
+            sent_ms: self.timing.retry.then_some(sent_ms),
+            expires_at_ms: self.timing.expires_at_ms,
+            stamp,
+            repeated: match rules.retries {
+                Retries::Subtracted => self.is_resent,
+                Retries::Merged if is_as_new => false,
+                Retries::Merged | Retries::Excluded => self.timing.keeps_stamp,
+            },
+            now_ms,
+        };
+        Ok(Intent {
+            is_known_absent: false,
+            write: version,
+            effect: self.effect,
+            restoration: self.restoration.clone(),
+            base,
+            gc_epoch,
+            cluster_version: cx.cluster.version(),
+            admission: Admission {
+                precondition: self.precondition.clone(),
+                disk_low: cx.cluster.host_status.disk_low,
+                siblings_max: self.bucket.info.siblings_max as usize,
+                siblings_bytes_max: cx.limits.siblings_bytes(self.bucket.info.siblings_max),
+            },
+        })
+    }
+}

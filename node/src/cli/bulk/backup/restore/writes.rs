@@ -1,0 +1,162 @@
+//! Writes the records of one bucket's restore: first in pages, and those that remain one by one.
+
+use std::sync::Arc;
+
+use quorate_wire::{ErrorCode, PAGE_WRITES_MAX};
+use tokio::task::{JoinSet, yield_now};
+
+use super::RestoreCounts;
+use crate::cli::{
+    bulk::{
+        backup::totals::BackupTotals,
+        batcher::KEYS_IN_PROGRESS,
+        checkpoint::Checkpoint,
+        pager::{CHUNK_BYTES, Candidate, Paged, Pager},
+        record::{BulkRecord, RecordResult, RecordWriter},
+        tally::BulkTally,
+    },
+    failure::Failure,
+};
+
+/// The most bytes of keys and values that are being written one by one.
+const SINGLE_BYTES_MAX: u64 = 64 << 20;
+
+/// The records that have been read, and have no result yet.
+pub(super) struct RestoreWrites<'a> {
+    writer: Arc<RecordWriter>,
+    checkpoint: &'a Arc<Checkpoint>,
+    tally: &'a Arc<BulkTally>,
+    chunk: Vec<BulkRecord>,
+    chunk_bytes: usize,
+    /// The task that sends the pages of the previous chunk.
+    paging: JoinSet<Vec<(BulkRecord, Paged)>>,
+    singles: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
+    single_bytes: u64,
+}
+
+impl<'a> RestoreWrites<'a> {
+    pub(super) fn new(
+        writer: Arc<RecordWriter>,
+        checkpoint: &'a Arc<Checkpoint>,
+        tally: &'a Arc<BulkTally>,
+    ) -> Self {
+        Self {
+            writer,
+            checkpoint,
+            tally,
+            chunk: Vec::new(),
+            chunk_bytes: 0,
+            paging: JoinSet::new(),
+            singles: JoinSet::new(),
+            single_bytes: 0,
+        }
+    }
+
+    /// Adds a record. Waits for earlier ones, and counts them, if too many are in progress.
+    pub(super) async fn push(
+        &mut self,
+        record: BulkRecord,
+        counts: &mut RestoreCounts,
+        sum: &mut BackupTotals,
+    ) -> Result<(), Failure> {
+        self.chunk_bytes += record.memory_bytes();
+        self.chunk.push(record);
+        if self.chunk_bytes >= CHUNK_BYTES {
+            self.end_chunk(counts, sum).await?;
+            let has_huge_record = self.chunk_bytes > 2 * CHUNK_BYTES;
+            self.begin_chunk();
+            if has_huge_record {
+                // Reading ahead might take as much memory again.
+                self.end_chunk(counts, sum).await?;
+            }
+        } else if self.chunk.len().is_multiple_of(PAGE_WRITES_MAX) {
+            // The backup is read on the thread that also runs the requests.
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Writes and counts all remaining records.
+    pub(super) async fn finish(
+        mut self,
+        counts: &mut RestoreCounts,
+        sum: &mut BackupTotals,
+    ) -> Result<(), Failure> {
+        self.end_chunk(counts, sum).await?;
+        self.begin_chunk();
+        self.end_chunk(counts, sum).await?;
+        while let Some(written) = self.singles.join_next().await {
+            counts.take(written, sum)?;
+        }
+        Ok(())
+    }
+
+    fn begin_chunk(&mut self) {
+        let records = std::mem::take(&mut self.chunk);
+        self.chunk_bytes = 0;
+        let (writer, tally) = (self.writer.clone(), self.tally.clone());
+        self.paging.spawn(async move {
+            let candidates = records
+                .iter()
+                .enumerate()
+                .filter(|_| !writer.dry_run)
+                .map(|(position, record)| Candidate {
+                    position,
+                    key: &record.key,
+                    bytes: record.memory_bytes(),
+                })
+                .collect();
+            let pager = Pager {
+                client: &writer.client,
+                bucket: &writer.bucket,
+                tally: &tally,
+                keys_max: KEYS_IN_PROGRESS.into(),
+            };
+            let put = |position: usize| writer.put_for_page(&records[position]);
+            let results = pager.write(records.len(), candidates, put).await;
+            records.into_iter().zip(results).collect()
+        });
+    }
+
+    /// Waits for the pages of the previous chunk, and starts a task for each record that they have left.
+    async fn end_chunk(
+        &mut self,
+        counts: &mut RestoreCounts,
+        sum: &mut BackupTotals,
+    ) -> Result<(), Failure> {
+        let Some(ended) = self.paging.join_next().await else {
+            return Ok(());
+        };
+        let mut results =
+            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+        // Retries go before first attempts.
+        results.sort_by_key(|(_, result)| *result == Paged::Left(None));
+        for (record, result) in results {
+            let Paged::Left(unsettled) = result else {
+                counts.take(Ok((record, Ok(RecordResult::Added))), sum)?;
+                continue;
+            };
+            self.single_bytes += record.bytes();
+            let (writer, checkpoint, tally) = (
+                self.writer.clone(),
+                self.checkpoint.clone(),
+                self.tally.clone(),
+            );
+            self.singles.spawn(async move {
+                let outcome = writer.run(&record, unsettled, &tally).await;
+                if let Err(failure) = &outcome {
+                    checkpoint.note_failure(failure);
+                }
+                tally.done(1);
+                (record, outcome)
+            });
+            while (self.singles.len() >= usize::from(KEYS_IN_PROGRESS)
+                || self.single_bytes >= SINGLE_BYTES_MAX)
+                && let Some(written) = self.singles.join_next().await
+            {
+                self.single_bytes -= counts.take(written, sum)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! Takes the lines of an import in chunks, writes their new keys in pages, and passes the rest to workers.
+//!
+//! Lines with the same key are written in order: only the first one can be in a page, and the others go to one
+//! worker after that page has ended.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use quorate_wire::{ErrorCode, Mode};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    ImportRun, SEEN_KEYS_MAX,
+    lines::{ImportLine, LineResult},
+    worker::{ImportWorker, QueuedLine},
+};
+use crate::cli::{
+    bulk::{
+        checkpoint::ImportLock,
+        pager::{CHUNK_BYTES, Candidate, Paged, Pager},
+    },
+    failure::Failure,
+};
+
+/// The number of lines that may wait for one worker.
+const QUEUE: usize = 8;
+/// The memory budget for the lines that workers hold, in KiB.
+const LINES_KIB: u32 = 16 << 10;
+/// The number of lines that are taken from the reading thread at once, so that it is seldom woken.
+const LINES_AT_ONCE: usize = 512;
+/// How long a line from a slow pipe waits for its chunk to fill.
+const CHUNK_TIME: Duration = Duration::from_millis(500);
+
+/// Writes all lines. Fails only at an error that would affect every further line.
+pub(super) async fn write_all(
+    run: &ImportRun<'_>,
+    worker: &Arc<ImportWorker>,
+    mut lines: mpsc::Receiver<LineResult>,
+) -> Result<(), Failure> {
+    let mut chunk = Chunk::read(run, &mut lines).await;
+    let _lock = match (chunk.lines.first(), run.bucket.mode) {
+        (Some(first), Mode::Siblings | Mode::Counter) => {
+            ImportLock::take(run.client, &run.bucket, first.key_hash()).await?
+        }
+        _ => None,
+    };
+    let mut dispatcher = Dispatcher {
+        run,
+        worker,
+        workers: JoinSet::new(),
+        queues: vec![None; run.args.concurrency.into()],
+        room: Arc::new(Semaphore::new(LINES_KIB as usize)),
+        seen: HashSet::new(),
+    };
+    loop {
+        if let Some(end) = chunk.end {
+            end?;
+            dispatcher.write(chunk.lines).await?;
+            return dispatcher.finish().await;
+        }
+        chunk = if chunk.bytes > 2 * CHUNK_BYTES {
+            // There is no memory for reading ahead of a huge line.
+            dispatcher.write(chunk.lines).await?;
+            drop(dispatcher.room.acquire_many(LINES_KIB).await);
+            Chunk::read(run, &mut lines).await
+        } else {
+            let next = async { Ok(Chunk::read(run, &mut lines).await) };
+            tokio::try_join!(next, dispatcher.write(chunk.lines))?.0
+        };
+    }
+}
+
+/// Consecutive valid lines.
+#[derive(Default)]
+struct Chunk {
+    lines: Vec<ImportLine>,
+    bytes: usize,
+    /// How the input has ended, if this is its last chunk.
+    end: Option<Result<(), Failure>>,
+}
+
+impl Chunk {
+    async fn read(run: &ImportRun<'_>, lines: &mut mpsc::Receiver<LineResult>) -> Self {
+        let mut chunk = Self::default();
+        let mut next = Vec::new();
+        let mut deadline = None;
+        while chunk.bytes < CHUNK_BYTES && chunk.end.is_none() {
+            let receive = lines.recv_many(&mut next, LINES_AT_ONCE);
+            let received = match deadline {
+                Some(deadline) => timeout_at(deadline, receive).await,
+                None => Ok(receive.await),
+            };
+            let Ok(count) = received else { break };
+            run.lines_read.fetch_add(count as u64, Ordering::Relaxed);
+            chunk.end = (count == 0).then_some(Ok(()));
+            for line in next.drain(..) {
+                match line {
+                    Ok(Ok(line)) => {
+                        deadline.get_or_insert_with(|| Instant::now() + CHUNK_TIME);
+                        chunk.bytes += size_of::<ImportLine>() + line.bytes();
+                        chunk.lines.push(line);
+                    }
+                    Ok(Err(bad)) => run.tally.failed(
+                        bad.number,
+                        &Failure::new(ErrorCode::InvalidArgument, bad.message),
+                    ),
+                    Err(failure) => chunk.end = Some(Err(failure)),
+                }
+            }
+        }
+        chunk
+    }
+}
+
+struct Dispatcher<'a> {
+    run: &'a ImportRun<'a>,
+    worker: &'a Arc<ImportWorker>,
+    workers: JoinSet<Result<(), Failure>>,
+    queues: Vec<Option<mpsc::Sender<QueuedLine>>>,
+    room: Arc<Semaphore>,
+    /// The hashes of the first [`SEEN_KEYS_MAX`] keys.
+    seen: HashSet<u64>,
+}
+
+impl Dispatcher<'_> {
+    async fn write(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
+        // Setting a counter takes several requests.
+        let mut uses_pages = self.run.bucket.mode != Mode::Counter;
+        if self.seen.len() >= SEEN_KEYS_MAX {
+            // Any line may now repeat a key that a worker has yet to write, and must not overtake it.
+            drop(self.room.acquire_many(LINES_KIB).await);
+            uses_pages &= !self.worker.has_postponed_lines();
+        }
+        let repeats = self.find_repeats(&lines);
+        let candidates = lines
+            .iter()
+            .enumerate()
+            .filter(|(position, _)| uses_pages && !repeats[*position])
+            .map(|(position, line)| Candidate {
+                position,
+                key: &line.key,
+                bytes: line.bytes(),
+            });
+        let pager = Pager {
+            client: self.run.client,
+            bucket: &self.run.bucket,
+            tally: &self.run.tally,
+            keys_max: self.queues.len(),
+        };
+        let put = |position: usize| self.worker.put_for_page(&lines[position]);
+        let results = pager.write(lines.len(), candidates.collect(), put).await;
+        let mut left: Vec<_> = lines
+            .into_iter()
+            .zip(repeats)
+            .zip(results)
+            .filter_map(|((line, repeats_key), result)| match result {
+                Paged::Written => None,
+                Paged::Left(unsettled) => Some((line, repeats_key, unsettled)),
+            })
+            .collect();
+        // Retries go first. Each is the first line of its key.
+        left.sort_by_key(|(.., unsettled)| unsettled.is_none());
+        for (line, repeats_key, unsettled) in left {
+            let room = self
+                .room
+                .clone()
+                .acquire_many_owned(LINES_KIB.min(line.kib()))
+                .await;
+            let room = room.expect("the semaphore is never closed");
+            let at = usize::try_from(line.key_hash() % self.queues.len() as u64).unwrap_or(0);
+            let queue = self.queues[at].get_or_insert_with(|| {
+                let (queue, jobs) = mpsc::channel(QUEUE);
+                self.workers.spawn(self.worker.clone().run(jobs));
+                queue
+            });
+            let queued = QueuedLine {
+                line,
+                repeats_key,
+                unsettled,
+                _room: room,
+            };
+            if queue.send(queued).await.is_err() {
+                // The worker has stopped at a fatal error.
+                return self.finish().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns for each line whether an earlier line is known to have the same key.
+    fn find_repeats(&mut self, lines: &[ImportLine]) -> Vec<bool> {
+        let mut in_chunk = HashSet::new();
+        let is_repeat = |hash| {
+            if self.seen.len() < SEEN_KEYS_MAX {
+                !self.seen.insert(hash)
+            } else {
+                self.seen.contains(&hash) || !in_chunk.insert(hash)
+            }
+        };
+        lines
+            .iter()
+            .map(ImportLine::key_hash)
+            .map(is_repeat)
+            .collect()
+    }
+
+    /// Waits until the workers have written their lines, or one has failed.
+    async fn finish(&mut self) -> Result<(), Failure> {
+        self.queues.fill(None);
+        while let Some(ended) = self.workers.join_next().await {
+            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! Writes the new keys of an import or a restore in pages.
+//!
+//! The input is taken in *chunks*. A chunk is sorted by replicas and token, so that each page goes to few nodes
+//! and covers a narrow range of their stores. The caller writes the keys that remain one by one, which is also
+//! where errors are reported and retried.
+
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_client::{Client, OpId, Put, tools};
+use quorate_ring::{Partition, Ring, Token};
+use quorate_wire::{BucketInfo, ErrorCode, Mode, Name, PAGE_WRITES_MAX, PageOutcome};
+
+use super::tally::BulkTally;
+
+/// A chunk ends with the item that brings it to this much memory. One is written while the next is read.
+pub(super) const CHUNK_BYTES: usize = 16 << 20;
+/// The largest page. A larger item gains nothing from sharing its messages.
+const PAGE_BYTES: usize = 256 << 10;
+/// The rest of a chunk is not sent after this many pages in a row have written nothing, as in a repeated import.
+const FUTILE_PAGES_MAX: usize = 16;
+
+/// What has become of one item of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Paged {
+    Written,
+    /// The caller must write the item. If its page may have been applied, the write is a retry with this id.
+    Left(Option<OpId>),
+}
+
+/// An item of a chunk whose key may be new.
+pub(super) struct Candidate<'a> {
+    /// The position in the chunk.
+    pub(super) position: usize,
+    pub(super) key: &'a Name,
+    pub(super) bytes: usize,
+}
+
+/// Sends the pages of one bucket.
+pub(super) struct Pager<'a> {
+    pub(super) client: &'a Client,
+    pub(super) bucket: &'a BucketInfo,
+    /// Counts the items that pages have written.
+    pub(super) tally: &'a BulkTally,
+    /// The most keys in flight. If that is less than a full page, no pages are sent.
+    pub(super) keys_max: usize,
+}
+
+impl Pager<'_> {
+    /// Writes the candidates among the `count` items of a chunk, and returns the result for each item. The
+    /// candidates must have distinct keys. `put` returns the first attempt for the item at a position.
+    pub(super) async fn write(
+        &self,
+        count: usize,
+        mut candidates: Vec<Candidate<'_>>,
+        put: impl Fn(usize) -> Option<(Put, OpId)>,
+    ) -> Vec<Paged> {
+        let mut results = vec![Paged::Left(None); count];
+        candidates.retain(|candidate| candidate.bytes <= PAGE_BYTES);
+        if candidates.len() < 2
+            || self.keys_max < PAGE_WRITES_MAX
+            || self.bucket.mode == Mode::Strong
+            || self.bucket.site_count() > 1
+        {
+            return results;
+        }
+        // This request also refreshes the cluster time in the operation ids.
+        let Ok(info) = tools::ring(self.client).await else {
+            return results;
+        };
+        let mut pages = self.divide(&info.ring, candidates).into_iter();
+        let mut running = FuturesUnordered::new();
+        let mut futile = 0;
+        loop {
+            while running.len() < self.keys_max / PAGE_WRITES_MAX
+                && futile < FUTILE_PAGES_MAX
+                && let Some(page) = pages.next()
+            {
+                let (puts, sent): (Vec<_>, Vec<_>) = page
+                    .into_iter()
+                    .filter_map(|position| put(position).map(|(put, id)| (put, (position, id))))
+                    .unzip();
+                running.push(async {
+                    (
+                        tools::write_page(self.client, &self.bucket.name, puts).await,
+                        sent,
+                    )
+                });
+            }
+            let Some((reply, sent)) = running.next().await else {
+                return results;
+            };
+            futile += 1;
+            let outcomes = reply.unwrap_or_else(|error| {
+                futile = FUTILE_PAGES_MAX;
+                let outcome = if error.code() == ErrorCode::UnknownOutcome {
+                    PageOutcome::Unknown
+                } else {
+                    PageOutcome::Skipped
+                };
+                vec![outcome; sent.len()]
+            });
+            for ((position, id), outcome) in sent.into_iter().zip(outcomes) {
+                results[position] = match outcome {
+                    PageOutcome::Written(_) => {
+                        futile = 0;
+                        self.tally.done(1);
+                        Paged::Written
+                    }
+                    PageOutcome::Skipped => Paged::Left(None),
+                    PageOutcome::Unknown => {
+                        // Keys remember operation ids only for a while, so the retry should follow soon.
+                        pages = Vec::new().into_iter();
+                        Paged::Left(Some(id))
+                    }
+                };
+            }
+        }
+    }
+
+    /// Returns the positions of the items of each page. The keys of a page have the same replicas.
+    fn divide(&self, ring: &Ring, candidates: Vec<Candidate<'_>>) -> Vec<Vec<usize>> {
+        let replicas: Vec<_> = (0..ring.partitions().count())
+            .map(|partition| {
+                let mut nodes = ring
+                    .first_in(self.client.site(), Partition(partition), self.bucket.n)
+                    .to_vec();
+                nodes.sort_unstable();
+                nodes
+            })
+            .collect();
+        let mut placed: Vec<_> = candidates
+            .into_iter()
+            .map(|candidate| {
+                let token = Token::of(ring.seed(), &self.bucket.name, &candidate.key.key);
+                let nodes = &replicas[ring.partitions().of(token).0 as usize];
+                (nodes, token.get(), candidate)
+            })
+            .collect();
+        placed.sort_unstable_by_key(|(nodes, token, candidate)| (*nodes, *token, candidate.key));
+        let mut pages = Vec::new();
+        for group in placed.chunk_by(|left, right| left.0 == right.0) {
+            let (mut page, mut bytes) = (Vec::new(), 0);
+            for (_, _, candidate) in group {
+                bytes += candidate.bytes;
+                if bytes > PAGE_BYTES || page.len() == PAGE_WRITES_MAX {
+                    pages.push(std::mem::take(&mut page));
+                    bytes = candidate.bytes;
+                }
+                page.push(candidate.position);
+            }
+            pages.push(page);
+        }
+        pages
+    }
+}

@@ -1,0 +1,177 @@
+//! Clients that write pages, which race with ordinary writes to the same keys and with ring changes.
+//!
+//! Each outcome in a page's reply is translated into the response to a single put. So the usual oracles check
+//! it, and its client retries it as a single put.
+
+use std::collections::BTreeMap;
+
+use quorate_core::model::versions::{Context, ContextKey};
+use quorate_ring::ClusterConfig;
+use quorate_wire::{
+    ErrorBody, ErrorCode, PageOutcome, PageReply, PageRequest, Request, Response, WriteReply,
+};
+
+use crate::{
+    clients::{
+        history::index_of,
+        workload::{Attempt, Call, Heard},
+    },
+    process::{CLUSTER, CONTEXT_SECRET},
+    world::{Event, World, rng::Rng},
+};
+
+/// The chances per million that a page begins with an operation, and when a node adopts a configuration.
+pub(crate) const WITH_OPERATION: u32 = 15_000;
+pub(crate) const WITH_RING_CHANGE: u32 = 150_000;
+
+/// The pages of a run.
+#[derive(Debug)]
+pub struct PageClients {
+    /// The writes of each page that has no reply yet, by the serial number of its request.
+    open: BTreeMap<u64, Vec<Attempt>>,
+    rng: Rng,
+}
+
+impl PageClients {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            open: BTreeMap::new(),
+            rng: Rng::new(seed, 0x0c7a),
+        }
+    }
+}
+
+impl World {
+    /// Sends a page of new and used keys, with this chance per million.
+    pub(crate) fn maybe_write_page(&mut self, chance: u32) {
+        if !self.faulty || self.options.workload.paged_keys == 0 || !self.pages.rng.chance(chance) {
+            return;
+        }
+        let client = self.pages.rng.index(self.options.workload.clients);
+        let mut node = self.pages.rng.index(self.processes.len());
+        let mut writes = Vec::new();
+        for _ in 0..=self.pages.rng.index(8) {
+            let key = self
+                .pages
+                .rng
+                .chance(400_000)
+                .then(|| self.workload.release_key())
+                .flatten();
+            writes.push(self.workload.import_put(
+                self.now,
+                client,
+                key,
+                &mut self.history,
+                &self.session,
+            ));
+            let Some(key) = key else { continue };
+            node = *self.pages.rng.pick(&self.layout.owners[index_of(key)]);
+            if self.pages.rng.chance(400_000) {
+                let rival =
+                    self.workload
+                        .rival_write(self.now, key, &mut self.history, &self.session);
+                let arrival = self.network.client_send(self.now);
+                let delay = self.pages.rng.below(5_000_000);
+                self.plan_request(rival, arrival.map(|at| at + delay));
+            }
+        }
+        // All attempts of a write come from one site, so a page takes only the writes of its node's site.
+        let sites = self.options.sites.clone();
+        for write in &mut writes {
+            write.target = node;
+            self.steer(write);
+        }
+        let (here, elsewhere): (Vec<_>, Vec<_>) = writes
+            .into_iter()
+            .partition(|write| sites.site(write.target) == sites.site(node));
+        for write in elsewhere {
+            self.send_request(write);
+        }
+        self.send_page(node, here);
+    }
+
+    /// Sends the puts of one client to a node as a page.
+    pub fn send_page(&mut self, node: usize, attempts: Vec<Attempt>) {
+        let Some(first) = attempts.first() else {
+            return;
+        };
+        let mut page = PageRequest {
+            bucket: self.options.bucket().to_owned(),
+            writes: Vec::new(),
+            timeout_ms: u32::try_from(first.budget / 1_000_000).expect("budgets are short"),
+        };
+        let gives_up = self.now + self.workload.client_timeout();
+        for attempt in &attempts {
+            let Request::Put(write) = &attempt.request else {
+                panic!("a page consists of puts")
+            };
+            page.writes.push(write.clone());
+            self.queue
+                .plan(gives_up, Event::Hear(attempt.serial, Heard::Silence));
+        }
+        let page = self.workload.attempt(
+            first.client,
+            node,
+            first.budget,
+            Call::Operate,
+            Request::Page(page),
+        );
+        self.pages.open.insert(page.serial, attempts);
+        self.send_request(page);
+    }
+
+    /// Checks each outcome of a page, and tells its client. Returns false if the request is not such a page.
+    pub(crate) fn check_page_reply(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        serial: u64,
+        response: &Response,
+    ) -> bool {
+        let Some(attempts) = self.pages.open.remove(&serial) else {
+            return false;
+        };
+        for (position, attempt) in attempts.iter().enumerate() {
+            let single = if let Response::Page(reply) = response {
+                self.single_response(attempt, reply, position)
+            } else {
+                error(ErrorCode::Unavailable)
+            };
+            self.check_counted(node, config, attempt, &single);
+            self.check_reply(node, attempt, single);
+        }
+        true
+    }
+
+    fn single_response(&self, attempt: &Attempt, reply: &PageReply, position: usize) -> Response {
+        let holders = match &reply.outcomes[position] {
+            PageOutcome::Written(holders) => holders,
+            PageOutcome::Skipped => return error(ErrorCode::Unavailable),
+            PageOutcome::Unknown => return error(ErrorCode::UnknownOutcome),
+        };
+        let Call::Write(index) = attempt.call else {
+            panic!("a page consists of writes")
+        };
+        let op = self.history.op(index);
+        let key = &self.layout.record_keys[index_of(op.key)];
+        let names: Vec<_> = holders
+            .iter()
+            .map(|at| reply.replicas[*at].clone())
+            .collect();
+        Response::Written(WriteReply {
+            // A page shows its client no versions.
+            context: ContextKey::new(CONTEXT_SECRET).seal(CLUSTER, key, &Context::default()),
+            // A page uses no fallbacks, so it promises W replicas.
+            primaries: op
+                .w
+                .min(u8::try_from(names.len()).expect("a run has few nodes")),
+            stored_on: names.clone(),
+            durable_on: names,
+            ..WriteReply::default()
+        })
+    }
+}
+
+fn error(code: ErrorCode) -> Response {
+    Response::Error(ErrorBody::new(code, "the outcome of a write in a page"))
+}

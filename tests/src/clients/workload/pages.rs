@@ -1,0 +1,52 @@
+//! Chooses the writes of pages, and the operations that race with them.
+
+use quorate_wire::Condition;
+
+use super::{Attempt, Workload};
+use crate::{
+    clients::history::{History, Op},
+    oracle::session::Session,
+};
+
+impl Workload {
+    /// Returns a key that has been reserved for a page, and lets all clients use it.
+    pub(crate) fn release_key(&mut self) -> Option<u32> {
+        self.options.paged_keys = self.options.paged_keys.checked_sub(1)?;
+        u32::try_from(self.options.keys - self.options.paged_keys - 1).ok()
+    }
+
+    /// Returns a put like that of an import, to `key` or else to any key.
+    pub(crate) fn import_put(
+        &mut self,
+        now: u64,
+        client: usize,
+        key: Option<u32>,
+        history: &mut History,
+        session: &Session,
+    ) -> Attempt {
+        self.counts.operations += 1;
+        let key = key.unwrap_or_else(|| self.some_key());
+        let mut op = Op::new(key, false, now);
+        if self.options.conditional > 0 {
+            op.condition = Condition::IfAbsent;
+            op.front = session.read(key, op.w, now).front;
+        }
+        self.demand(&mut op);
+        let op = history.push(op);
+        self.write(client, op, history)
+    }
+
+    /// Returns a random write to this key.
+    pub(crate) fn rival_write(
+        &mut self,
+        now: u64,
+        key: u32,
+        history: &mut History,
+        session: &Session,
+    ) -> Attempt {
+        self.counts.operations += 1;
+        let client = self.rng.index(self.options.clients);
+        let op = history.push(self.some_write(now, client, key, session));
+        self.write(client, op, history)
+    }
+}
