@@ -31,6 +31,8 @@ class Cluster:
             done = subprocess.run([self.binary, *line.split()], input=text, env=env, capture_output=True, text=True)
             if done.returncode == 0:
                 return done.stdout
+            if any(node.poll() is not None for node in self.nodes):
+                sys.exit(f"a node has stopped:\n{(self.top / 'log').read_text()}")
             time.sleep(1)
         sys.exit(f"{self.binary} {line} has failed:\n{done.stdout}{done.stderr}")
 
@@ -48,8 +50,9 @@ class Cluster:
             config.write_text(re.sub(r"(?m)^memory = .*", 'memory = "4GiB"\nthreads = 1', config.read_text()))
             valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={config.parent}/counts"]
             serve = [self.binary, "serve", "--config", config]
-            self.nodes.append(subprocess.Popen(valgrind + serve, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-        self.run("cluster wait-converged --timeout 20s", attempts=30)
+            with open(self.top / "log", "a") as log:
+                self.nodes.append(subprocess.Popen(valgrind + serve, stdout=log, stderr=log))
+        self.run("cluster wait-converged --timeout 5s", attempts=120)
 
     def close(self):
         for node in self.nodes:

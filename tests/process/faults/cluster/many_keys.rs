@@ -1,8 +1,13 @@
-//! The keys of one Redis command or HTTP batch share the messages between nodes, and wait for memory.
+//! Concurrent HTTP and Redis requests share the messages between nodes. Commands on many keys wait for memory.
 
-use std::io::Write as _;
+use std::io::{BufReader, Write as _};
 
-use quorate_harness::{Dev, http::HttpClient, redis::Redis, wait_until, words};
+use quorate_harness::{
+    Dev,
+    http::{HttpClient, read_response},
+    redis::Redis,
+    wait_until, words,
+};
 use serde_json::{Value, json};
 
 const KEYS: u32 = 1_000;
@@ -37,6 +42,40 @@ fn many_keys_take_fewer_messages_than_keys() {
     let answer = web.post("/kv/_batch", batch.to_string().as_bytes()).json();
     assert!((0..keys.len()).all(|at| answer["results"][at]["status"] == 200));
     count_messages("HTTP");
+}
+
+#[test]
+fn requests_of_separate_connections_share_messages() {
+    const PAIRS: u32 = 100;
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    // HTTP connects last, because a connection must send its first request soon.
+    let redis: Vec<_> = (0..PAIRS).map(|_| Redis::ready(&dev, 1)).collect();
+    let with_http = |redis| (redis, BufReader::new(web.connect()));
+    let mut clients: Vec<_> = redis.into_iter().map(with_http).collect();
+    let sent = || web.metrics()["quorate_peer_messages_sent_total"];
+    // Background messages can spoil a round, but without batches every round would fail.
+    wait_until(
+        "a round takes fewer messages than either protocol has requests",
+        || {
+            let before = sent();
+            // The pause makes all requests arrive together.
+            dev.node("pause", 1);
+            for (number, (redis, http)) in clients.iter_mut().enumerate() {
+                redis.send(&format!("GET k{number}"));
+                let get = web.head("GET", &format!("/kv/default/k{number}"), &[], None);
+                http.get_mut().write_all(get.as_bytes()).unwrap();
+            }
+            dev.node("resume", 1);
+            for (redis, http) in &mut clients {
+                assert_eq!(redis.read(), Value::Null);
+                assert_eq!(read_response(http).status, 404);
+            }
+            let messages = sent() - before;
+            eprintln!("{messages} messages");
+            messages < f64::from(PAIRS)
+        },
+    );
 }
 
 #[test]
