@@ -15,6 +15,10 @@ words! {
         WriteStall = "write_stall",
         /// The node's data is near or above the size that its storage engine handles well.
         EngineLimit = "engine_limit",
+        /// The store is corrupt, and is kept because the other nodes cannot rebuild it now.
+        CorruptStore = "corrupt_store",
+        /// The upgrade is not finalized, but the previous release cannot read this node's storage engine.
+        NoRollback = "no_rollback",
         /// The node has asked to join, and no operator has staged its join.
         NotAdmitted = "not_admitted",
         /// The node was removed as dead, and the members reject it.
@@ -45,6 +49,8 @@ impl ConditionKind {
             Self::DiskHanging => "the disk hangs",
             Self::DiskFull => "the disk is nearly full",
             Self::WriteStall => "writes wait for compactions",
+            Self::CorruptStore => "corrupt store",
+            Self::NoRollback => "cannot be rolled back",
             Self::EngineLimit => "near the size limit of the storage engine",
             Self::NotAdmitted => "waits to be staged",
             Self::Removed => "removed from the ring",

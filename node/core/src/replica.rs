@@ -278,6 +278,19 @@ impl Replica {
         self.watches.begin(keys, &in_progress)
     }
 
+    /// True if the key has no job in progress, no cached record and no known damage.
+    pub(crate) fn is_untouched(&self, key: &RecordKey) -> bool {
+        let location = key.into();
+        !self.entries.contains_key(&location)
+            && self.cache.peek(&location).is_none()
+            && self.damages.id(&location).is_none()
+    }
+
+    /// Caches that a watch has just proved the key absent, so that its next write needs no read.
+    pub(crate) fn remember_absence(&mut self, key: &RecordKey) {
+        self.cache.insert_absence(&key.into());
+    }
+
     /// True if the store may already show a state of this key that the node does not know to be durable.
     pub(crate) fn has_write_in_flight(&self, key: &RecordKey) -> bool {
         let entry = self.entries.get(&key.into());
@@ -344,7 +357,13 @@ impl Replica {
             return self.submit_to_active(limits, tickets, location, entry, caller, job);
         }
         let from_cache = self.cache.find(&location).map(Held::Present).or_else(|| {
-            let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_));
+            if let Job::Drop(_, unchanged) = &job {
+                return unchanged.clone().map(Held::Present);
+            }
+            let adds_versions = matches!(
+                job,
+                Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
+            );
             (adds_versions && self.cache.knows_absence(&location)).then_some(Held::Absent)
         });
         match from_cache {
@@ -362,7 +381,9 @@ impl Replica {
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
-            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent) => {
+            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
+                || matches!(&job, Job::Coordinate(intent) if intent.is_known_absent) =>
+            {
                 let entry = Box::new(ActiveKey {
                     loading: false,
                     ..ActiveKey::loading()
@@ -391,9 +412,10 @@ impl Replica {
         self.done.push_back((caller, location, Done::Refused(why)));
     }
 
-    /// Empties the cache of records, because the store may no longer have them.
+    /// Empties the cache and ends all watches, because the store may have lost records.
     pub(crate) fn forget_cached(&mut self) {
         self.cache.clear();
+        self.watches = Watches::default();
     }
 
     /// Stores the pieces of the keys that are being written again, because the store may have lost them.
@@ -578,7 +600,7 @@ impl Replica {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
-            Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+            Job::Drop(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
                 Waits::No
             }
@@ -602,7 +624,7 @@ impl Replica {
             }
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
-            Job::Drop(record) => {
+            Job::Drop(record, _) => {
                 self.drop_record(tickets, entry, location, caller, &record);
                 Waits::No
             }

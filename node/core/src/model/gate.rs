@@ -56,3 +56,12 @@ pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on a
 
 /// A data directory with the storage engine `rocksdb`.
 pub const ROCKSDB: Gate = Gate::v2("the RocksDB storage engine");
+
+/// The range read by which a cleanup finds out which records the owners already have.
+pub const PAGE_DIGESTS: Gate = Gate::v2("comparing digests of pages");
+
+/// The delta of a document that has only the changed fields.
+pub const FIELD_DELTAS: Gate = Gate::v2("replicating only the changed fields of a document");
+
+/// Pages of writes, and the call that finds their new keys.
+pub const WRITE_PAGES: Gate = Gate::v2("writing a page of keys");

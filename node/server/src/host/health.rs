@@ -18,7 +18,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
     server::ParsedCertificate,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
 use super::Host;
 use crate::{
@@ -59,7 +59,12 @@ impl HealthMonitor {
                 inner.node.handle_host_conditions(now, observed);
                 inner.node.view().conditions()
             }));
-            let _ = timeout(OBSERVE_EVERY, self.host.disk.checked.notified()).await;
+            self.host.service_changed.notify_one();
+            tokio::select! {
+                biased;
+                () = self.host.disk.checked.notified() => {}
+                () = self.host.clock.tick(OBSERVE_EVERY) => {}
+            }
         }
     }
 
@@ -92,7 +97,7 @@ impl HealthMonitor {
                 "the store of {name} is corrupt, and is kept because it may hold the last copy of some \
                  data: start all members, or save what is readable and see \"Corrupt data\" in the manual"
             );
-            all.push(NodeCondition::warning(ConditionKind::Other, message));
+            all.push(NodeCondition::warning(ConditionKind::CorruptStore, message));
         }
         // The founding configuration has the oldest version even in a new cluster.
         if store.engine() == EngineKind::RocksDb
@@ -103,7 +108,7 @@ impl HealthMonitor {
                 "{name} uses RocksDB, so it cannot be rolled back: run `quorate cluster finalize`, or \
                  rebuild {name} with engine = \"fjall\""
             );
-            all.push(NodeCondition::warning(ConditionKind::Other, message));
+            all.push(NodeCondition::warning(ConditionKind::NoRollback, message));
         }
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));

@@ -55,7 +55,16 @@ pub(crate) fn with_remote_address<F: Future>(
     ADDRESS.scope(address, task)
 }
 
-fn remote_address() -> Option<SocketAddr> {
+/// Runs `work` for the connection of another task, whose [`remote_address`] is `address`.
+pub(crate) fn on_behalf_of(address: Option<SocketAddr>, work: impl FnOnce()) {
+    match address {
+        Some(address) => ADDRESS.sync_scope(address, work),
+        None => work(),
+    }
+}
+
+/// Returns the client's address, if the current task serves a connection.
+pub(crate) fn remote_address() -> Option<SocketAddr> {
     ADDRESS.try_with(|address| *address).ok()
 }
 
@@ -92,7 +101,8 @@ fn describe(request: &Request) -> String {
             }
             action => format!("{action:?}"),
         },
-        Request::Put(_) => "put".to_owned(),
+        Request::Page(page) if page.has_restores() => "restore".to_owned(),
+        Request::Put(_) | Request::Page(_) => "put".to_owned(),
         Request::Delete(_) => "delete".to_owned(),
         Request::Restore(_) => "restore".to_owned(),
         Request::Get(_)
@@ -145,7 +155,8 @@ impl AuditEntry {
                 if matches!(request.action, MaintenanceRequest::Top | MaintenanceRequest::Slow { .. })
         );
         // So would a restore, which sends a request for each key.
-        let is_frequent = is_monitoring || matches!(request, Request::Restore(_));
+        let is_frequent =
+            is_monitoring || matches!(request, Request::Restore(_) | Request::Page(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
             let mut entry = Box::new(Self::begin(who, describe(request)));
             if let Request::Access(request) = request

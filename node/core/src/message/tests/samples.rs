@@ -15,7 +15,7 @@ use crate::{
     message::{
         anti_entropy::*,
         feed::*,
-        fetch::{Fetch, Fetched},
+        fetch::*,
         gc::*,
         handoff::*,
         hint::*,
@@ -131,6 +131,10 @@ fn range_reads() -> Vec<Message> {
             prefix: KEY,
             values: true,
         },
+        RangeKind::Digest {
+            expected: 7,
+            only: Some(bucket),
+        },
     ];
     let mut reads = kinds.map(|kind| {
         ReadRange::new(
@@ -155,6 +159,17 @@ fn range_reads() -> Vec<Message> {
         watch(WatchRequest::Begin(interest)),
         watch(WatchRequest::Renew(interest)),
         Message::Watching { id: ID },
+        Message::FindAbsent {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            request: FindAbsent {
+                keys: vec![record_key()],
+            },
+        },
+        Message::FoundAbsent {
+            id: ID,
+            absent: vec![true],
+        },
         Message::Notify { id: ID },
         Message::StaleEntries { entries: vec![KEY] },
     ];
@@ -191,6 +206,10 @@ fn range_pages() -> Vec<Message> {
         }),
         page(PageAnnex::Transfer {
             gc_epochs: vec![(3, GcEpoch::new(9))],
+            share: 500,
+        }),
+        page(PageAnnex::Digest {
+            hashes: vec![7],
             share: 500,
         }),
         Err(PageRefusal::Busy),

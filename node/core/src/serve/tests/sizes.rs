@@ -46,13 +46,13 @@ fn read(fixture: &mut Fixture, all_conflicts: bool) -> Version {
 fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
     let fixture = &mut with_bucket("document");
     for value in ["1", "2"] {
-        patch(fixture, deep(50, value), true);
+        patch(fixture, deep(80, value), true);
     }
     // A lower limit has the same effect as a merge.
     fixture.node.shared.cluster.limits.siblings_bytes_max = 0;
     let usual = read(fixture, false);
     assert!(usual.conflicts.keys().map(String::len).sum::<usize>() <= POINTER_BYTES_MAX);
-    assert_eq!(usual.conflicts.len() + usual.omitted_conflicts as usize, 50);
+    assert_eq!(usual.conflicts.len() + usual.omitted_conflicts as usize, 80);
 
     let before = fixture.table(Table::Objects);
     let grown = patch(fixture, deep(1, "3"), true);
@@ -66,7 +66,7 @@ fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
     let complete = read(fixture, true);
     assert_eq!(
         (complete.conflicts.len(), complete.omitted_conflicts),
-        (49, 0)
+        (79, 0)
     );
 }
 
