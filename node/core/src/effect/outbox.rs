@@ -19,7 +19,10 @@ use crate::{
         event::Event,
         notice::{InternalEvent, Notice},
     },
-    message::{Class, Message, RpcId},
+    message::{
+        Class, Message, RpcId,
+        range::{EpochFence, RangePage},
+    },
     model::gc_epoch::GcEpoch,
     replica::{Done, OpHandle, Refusal},
     storage::{Command, Ticket, Write, gap::Gap, identity::Identity},
@@ -50,6 +53,8 @@ pub(crate) enum Purpose {
 pub(crate) enum Continuation {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
+    /// Send this digest, if it still holds.
+    Digest(Box<DigestReceipt>),
     /// Put this cluster configuration into force.
     Adopt(Arc<ClusterConfig>),
     Staged(StagedWaiter),
@@ -72,6 +77,17 @@ pub(crate) enum Continuation {
     /// Go on with the maintenance of a derived table.
     Derived,
     Nothing,
+}
+
+/// A digest that waits until the records that it confirms are durable.
+#[derive(Debug)]
+pub(crate) struct DigestReceipt {
+    pub(crate) to: NodeId,
+    pub(crate) id: RpcId,
+    /// The ring epoch of the request.
+    pub(crate) epoch: RingEpoch,
+    pub(crate) fence: EpochFence,
+    pub(crate) page: RangePage,
 }
 
 /// Who waits for staged ring changes to become durable on this node.

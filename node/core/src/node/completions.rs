@@ -16,7 +16,7 @@ use crate::{
     message::Class,
     node::parts::Parts,
     runtime::context::Shared,
-    serve::range::kinds::PageSources,
+    serve::range::{kinds::PageSources, server::send_digest},
     storage::{
         Completion, Ticket, Unreadable,
         gap::{Gap, Loss},
@@ -70,6 +70,7 @@ impl Parts {
         let cx = &mut shared.cx();
         match then {
             Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
+            Continuation::Digest(receipt) => send_digest(cx, *receipt),
             Continuation::Adopt(config) => self.adopt_config(shared, &config),
             Continuation::Staged(waiter) => {
                 self.rebalance.on_staged_stored(cx, waiter);

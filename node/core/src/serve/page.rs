@@ -186,7 +186,10 @@ pub(super) fn begin(
     entries.dedup_by(|left, right| left.write.record_key == right.write.record_key);
     let handle = cx.out.new_handle();
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
-    let Some(lookup) = Lookup::start(cx, handle, keys.collect()) else {
+    // A page counts as one request, but costs a scan and many writes.
+    let has_room = operations.handles_of_type::<PageOp>().len() < cx.limits.scans_max;
+    let lookup = has_room.then(|| Lookup::start(cx, handle, keys.collect()));
+    let Some(lookup) = lookup.flatten() else {
         let outcomes = vec![PageOutcome::Skipped; count];
         cx.reply(
             origin,
@@ -256,9 +259,16 @@ impl PageOp {
                 }
             }
         } else if let Some((node, receipt)) = self.copies.accept(cx, reply) {
-            self.copies.record(node, ());
+            // An overloaded replica stays pending, so that the page waits for it as for a slow one.
+            let is_overloaded = receipt
+                .verdicts
+                .iter()
+                .any(|(verdict, _)| matches!(verdict, Verdict::Overloaded(_)));
+            if !is_overloaded {
+                self.copies.record(node, ());
+            }
             for (index, (verdict, _)) in self.shares[&node].iter().zip(receipt.verdicts) {
-                if verdict == Verdict::Durable {
+                if verdict == Verdict::Durable && !self.entries[*index].votes.contains(&node) {
                     self.entries[*index].votes.push(node);
                 }
             }

@@ -14,9 +14,9 @@ use super::{
     read::{NextScan, PageRead},
 };
 use crate::{
-    effect::outbox::{Continuation, Purpose},
+    effect::outbox::{Continuation, DigestReceipt, Purpose},
     message::{
-        Message, RpcId,
+        Class, Message, RpcId,
         range::{PageRefusal, RangeKind, ReadRange},
     },
     runtime::context::Cx,
@@ -124,22 +124,45 @@ impl PageServer {
                 .or_default()
                 .insert(caller);
             self.reads.insert(ticket, (caller, read));
+        } else if next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. }) {
+            // The caller deletes the records that a digest confirms.
+            let tokens = read.request.keys.tokens();
+            let receipt = DigestReceipt {
+                to: caller.from,
+                id: caller.id,
+                epoch: caller.epoch,
+                fence: read.request.fence,
+                page: read.finish(cx),
+            };
+            if let Some(sync) = cx.replica.sync_after_scan(tokens) {
+                cx.out
+                    .persist(vec![sync], Continuation::Digest(Box::new(receipt)));
+            } else {
+                send_digest(cx, receipt);
+            }
         } else {
             let class = read.request.kind.class();
-            // The caller deletes the records that a digest confirms.
-            let is_receipt = next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. });
-            let tokens = read.request.keys.tokens();
             let page = Box::new(next.map(|_| read.finish(cx)));
             let reply = Message::RangePage {
                 id: caller.id,
                 page,
             };
-            if is_receipt && let Some(sync) = cx.replica.sync_after_scan(tokens) {
-                cx.out
-                    .persist(vec![sync], Continuation::Send(caller.from, Box::new(reply)));
-            } else {
-                cx.out.send(caller.from, class, reply);
-            }
+            cx.out.send(caller.from, class, reply);
         }
     }
+}
+
+/// Sends a digest, or refuses it if the ring has changed or this node's copies no longer count.
+pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReceipt) {
+    let DigestReceipt { to, id, .. } = receipt;
+    if !receipt.fence.admits(&cx.cluster.config, receipt.epoch) {
+        return cx.refuse_stale_epoch(to, id);
+    }
+    let page = Box::new(if cx.may_acknowledge() {
+        Ok(receipt.page)
+    } else {
+        Err(PageRefusal::Incomplete)
+    });
+    cx.out
+        .send(to, Class::Bulk, Message::RangePage { id, page });
 }

@@ -503,6 +503,9 @@ impl RestoreArgs {
             .clone()
             .map(|apply| RestoreWrites::new(apply, checkpoint, tally));
         for ((_, key), found) in chain.records(&settings.name, &damage) {
+            if let Some(writes) = &mut writes {
+                writes.on_record_scanned(&mut counts, sum).await?;
+            }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.

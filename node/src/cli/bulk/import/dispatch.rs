@@ -61,9 +61,10 @@ pub(super) async fn write_all(
     };
     loop {
         if let Some(end) = chunk.end {
-            end?;
+            // The lines before a read error are valid.
             dispatcher.write(chunk.lines).await?;
-            return dispatcher.finish().await;
+            dispatcher.finish().await?;
+            return end;
         }
         chunk = if chunk.bytes > 2 * CHUNK_BYTES {
             // There is no memory for reading ahead of a huge line.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_wire::{ErrorCode, PAGE_WRITES_MAX};
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::{JoinError, JoinSet, yield_now};
 
 use super::RestoreCounts;
 use crate::cli::{
@@ -28,6 +28,8 @@ pub(super) struct RestoreWrites<'a> {
     tally: &'a Arc<BulkTally>,
     chunk: Vec<BulkRecord>,
     chunk_bytes: usize,
+    /// The number of records read, including those that are not selected.
+    scanned: usize,
     /// The task that sends the pages of the previous chunk.
     paging: JoinSet<Vec<(BulkRecord, Paged)>>,
     singles: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
@@ -46,6 +48,7 @@ impl<'a> RestoreWrites<'a> {
             tally,
             chunk: Vec::new(),
             chunk_bytes: 0,
+            scanned: 0,
             paging: JoinSet::new(),
             singles: JoinSet::new(),
             single_bytes: 0,
@@ -69,9 +72,23 @@ impl<'a> RestoreWrites<'a> {
                 // Reading ahead might take as much memory again.
                 self.end_chunk(counts, sum).await?;
             }
-        } else if self.chunk.len().is_multiple_of(PAGE_WRITES_MAX) {
+        }
+        Ok(())
+    }
+
+    /// Lets the writes advance. Must be called for each record of the backup, whether or not it is selected.
+    pub(super) async fn on_record_scanned(
+        &mut self,
+        counts: &mut RestoreCounts,
+        sum: &mut BackupTotals,
+    ) -> Result<(), Failure> {
+        self.scanned += 1;
+        if self.scanned.is_multiple_of(PAGE_WRITES_MAX) {
             // The backup is read on the thread that also runs the requests.
             yield_now().await;
+            // Keys remember operation ids only for a while, so retries cannot wait for a full chunk.
+            let ended = self.paging.try_join_next();
+            self.collect_pages(ended, counts, sum).await?;
         }
         Ok(())
     }
@@ -118,13 +135,24 @@ impl<'a> RestoreWrites<'a> {
         });
     }
 
-    /// Waits for the pages of the previous chunk, and starts a task for each record that they have left.
+    /// Waits for the pages of the previous chunk, and collects them.
     async fn end_chunk(
         &mut self,
         counts: &mut RestoreCounts,
         sum: &mut BackupTotals,
     ) -> Result<(), Failure> {
-        let Some(ended) = self.paging.join_next().await else {
+        let ended = self.paging.join_next().await;
+        self.collect_pages(ended, counts, sum).await
+    }
+
+    /// Counts the records that a chunk's pages have written, and starts a task for each of the others.
+    async fn collect_pages(
+        &mut self,
+        ended: Option<Result<Vec<(BulkRecord, Paged)>, JoinError>>,
+        counts: &mut RestoreCounts,
+        sum: &mut BackupTotals,
+    ) -> Result<(), Failure> {
+        let Some(ended) = ended else {
             return Ok(());
         };
         let mut results =
