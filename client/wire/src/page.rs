@@ -56,8 +56,8 @@ pub struct PageReply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PageOutcome {
-    /// The write has reached its quorum. The numbers are the positions in [`PageReply::replicas`] of the nodes
-    /// that have stored it.
+    /// The write has reached its quorum. The numbers are the positions in [`PageReply::replicas`] of the
+    /// nodes that have stored it.
     Written(Vec<usize>),
     /// Nothing was applied. Send the write as a request of its own, which also reports any error.
     Skipped,

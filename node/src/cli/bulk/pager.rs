@@ -1,8 +1,8 @@
 //! Writes the new keys of an import or a restore in pages.
 //!
-//! The input is taken in *chunks*. A chunk is sorted by replicas and token, so that each page goes to few nodes
-//! and covers a narrow range of their stores. The caller writes the keys that remain one by one, which is also
-//! where errors are reported and retried.
+//! The input is taken in *chunks*. A chunk is sorted by replicas and token, so that each page goes to few
+//! nodes and covers a narrow range of their stores. The caller writes the keys that remain one by one, which
+//! is also where errors are reported and retried.
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_client::{Client, OpId, Put, tools};
@@ -15,7 +15,8 @@ use super::tally::BulkTally;
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
 /// The largest page. A larger item gains nothing from sharing its messages.
 const PAGE_BYTES: usize = 256 << 10;
-/// The rest of a chunk is not sent after this many pages in a row have written nothing, as in a repeated import.
+/// The rest of a chunk is not sent after this many pages in a row have written nothing, as in a repeated
+/// import.
 const FUTILE_PAGES_MAX: usize = 16;
 
 /// What has become of one item of a chunk.

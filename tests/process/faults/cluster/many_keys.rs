@@ -1,4 +1,5 @@
-//! Concurrent HTTP and Redis requests share the messages between nodes. Commands on many keys wait for memory.
+//! Concurrent HTTP and Redis requests share the messages between nodes. Commands on many keys wait for
+//! memory.
 
 use std::io::{BufReader, Write as _};
 

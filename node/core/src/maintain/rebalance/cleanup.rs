@@ -43,7 +43,8 @@ use crate::{
 
 /// Maximum number of index entries that are deleted at once.
 const ENTRIES_MAX: usize = 64;
-/// Until [`PAGE_DIGESTS`] opens, a record of this size is first sent as its hash, which costs the owners a read.
+/// Until [`PAGE_DIGESTS`] opens, a record of this size is first sent as its hash, which costs the owners a
+/// read.
 const HASHED_BYTES_MIN: usize = 512;
 /// Reading this many records costs as much as moving one.
 const READS_PER_MOVE: usize = 4;

@@ -1,8 +1,8 @@
 //! Finds out which keys of a page this node lacks, with at most two store commands.
 //!
 //! A scan of the keys' range answers for all of them if the range holds few records. Scanning a dense range
-//! for every page would take quadratic time, so the scan is limited, and one read of many keys checks the rest.
-//! A [watch](crate::replica::absence) detects the writes that arrive meanwhile.
+//! for every page would take quadratic time, so the scan is limited, and one read of many keys checks the
+//! rest. A [watch](crate::replica::absence) detects the writes that arrive meanwhile.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -129,7 +129,8 @@ impl Lookup {
         true
     }
 
-    /// True if the key at this position has no record and no job now. Positions must ascend from call to call.
+    /// True if the key at this position has no record and no job now. Positions must ascend from call to
+    /// call.
     pub(super) fn prove_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
         cx.replica.counts_for_reads()

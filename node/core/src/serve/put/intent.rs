@@ -28,7 +28,8 @@ impl EventualWrite {
     }
 
     /// Returns what the local replica must do. `base` is the result of the preceding quorum read, if any, and
-    /// `gc_epoch` is the GC epoch when that read began. Fails if the write needs a time that is not available.
+    /// `gc_epoch` is the GC epoch when that read began. Fails if the write needs a time that is not
+    /// available.
     pub(crate) fn intent(
         &self,
         cx: &mut Cx<'_>,

@@ -1,7 +1,7 @@
 //! Takes the lines of an import in chunks, writes their new keys in pages, and passes the rest to workers.
 //!
-//! Lines with the same key are written in order: only the first one can be in a page, and the others go to one
-//! worker after that page has ended.
+//! Lines with the same key are written in order: only the first one can be in a page, and the others go to
+//! one worker after that page has ended.
 
 use std::{
     collections::HashSet,
