@@ -24,6 +24,7 @@ pub(crate) mod resident;
 mod revocation;
 mod scoped;
 pub(crate) mod service;
+pub(super) mod submit;
 mod upkeep;
 
 use std::{
@@ -59,7 +60,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::inbox::PendingResponse;
 use self::requests::{OpenRequest, OpenRequests, Recipient};
 use crate::{
     access::{Connections, token::TokenVerifier},

@@ -5,194 +5,44 @@
 //! because the front ends limit their connections and their requests in progress.
 
 use std::{
-    collections::BTreeSet,
-    mem,
     net::SocketAddr,
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
-    task::{Context, Poll},
+    sync::{Mutex, MutexGuard},
 };
 
 use quorate_core::message::{Principal, TraceParent};
 use quorate_wire::{Request, Response};
-use tokio::{
-    sync::{Notify, oneshot},
-    task::yield_now,
-};
+use tokio::sync::{Notify, oneshot};
 
-use super::{Host, Recipient, op_ids::OpenWrite};
-use crate::observe::{audit, metrics::Op, traces};
+use crate::observe::metrics::Op;
 
 /// The requests that the node has not seen yet, in the order of their submission.
 #[derive(Default)]
 pub(super) struct Inbox {
     queue: Mutex<Queue>,
-    filled: Notify,
+    pub(super) filled: Notify,
 }
 
 #[derive(Default)]
-struct Queue {
-    submissions: Vec<Submission>,
+pub(super) struct Queue {
+    pub(super) submissions: Vec<Submission>,
     /// True once the node is stopping. Requests then bypass the queue, so that a connection which is about to
     /// close reports a refusal instead of an unknown outcome.
-    is_closed: bool,
+    pub(super) is_closed: bool,
 }
 
 /// A request, with the task-local context of the connection that submitted it.
-struct Submission {
-    id: u64,
-    request: Request,
-    from: Principal,
-    op: Op,
-    address: Option<SocketAddr>,
-    parent: Option<TraceParent>,
-    answer: oneshot::Sender<Response>,
+pub(super) struct Submission {
+    pub(super) id: u64,
+    pub(super) request: Request,
+    pub(super) from: Principal,
+    pub(super) op: Op,
+    pub(super) address: Option<SocketAddr>,
+    pub(super) parent: Option<TraceParent>,
+    pub(super) answer: oneshot::Sender<Response>,
 }
 
 impl Inbox {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().expect("a panic ends the process")
-    }
-}
-
-/// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
-pub(crate) struct PendingResponse {
-    host: Arc<Host>,
-    id: u64,
-    answer: oneshot::Receiver<Response>,
-    write: Option<OpenWrite>,
-}
-
-impl PendingResponse {
-    /// Returns the operation id of a write that has no answer yet, as 32 hex digits.
-    pub(crate) fn op_id(&self) -> Option<String> {
-        Some(format!("{:032x}", self.write.as_ref()?.id))
-    }
-}
-
-impl Future for PendingResponse {
-    /// An error means that the node stopped before it answered.
-    type Output = Result<Response, oneshot::error::RecvError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = std::task::ready!(Pin::new(&mut self.answer).poll(context))?;
-        if let Some(write) = self.write.take() {
-            write.release_writer_id(&answer);
-        }
-        Poll::Ready(Ok(answer))
-    }
-}
-
-impl Drop for PendingResponse {
-    fn drop(&mut self) {
-        if !self.answer.is_terminated() {
-            // The request may still be in the inbox.
-            self.answer.close();
-            self.host.cancel(self.id);
-        }
-    }
-}
-
-impl Host {
-    /// Passes the node a request that did not come over QUIC. A write without an operation id gets one.
-    pub(crate) fn submit_request(
-        self: &Arc<Self>,
-        request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
-        self.submit_counted_as(Op::of(&request), request, from)
-    }
-
-    /// Like [`submit_request`](Self::submit_request), but the metrics count the request as `op`.
-    pub(crate) fn submit_counted_as(
-        self: &Arc<Self>,
-        op: Op,
-        mut request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
-        let write = self
-            .op_ids
-            .assign_op_id(&mut request, || self.cluster_time_ms());
-        let id = self.new_request_id();
-        let (sender, answer) = oneshot::channel();
-        let submission = Submission {
-            id,
-            request,
-            from: from.clone(),
-            op,
-            address: audit::remote_address(),
-            parent: traces::current_parent(),
-            answer: sender,
-        };
-        let mut queue = self.inbox.queue();
-        if queue.is_closed {
-            drop(queue);
-            self.start_submissions(vec![submission]);
-        } else {
-            queue.submissions.push(submission);
-            if queue.submissions.len() == 1 {
-                self.inbox.filled.notify_one();
-            }
-        }
-        PendingResponse {
-            host: self.clone(),
-            id,
-            answer,
-            write,
-        }
-    }
-
-    /// Passes the submitted requests to the node. Never returns.
-    pub(crate) async fn run_inbox(self: Arc<Self>) {
-        loop {
-            self.inbox.filled.notified().await;
-            yield_now().await;
-            self.empty_inbox();
-        }
-    }
-
-    /// Starts the submitted requests, and makes later ones start immediately.
-    pub(super) fn close_inbox(&self) {
-        self.inbox.queue().is_closed = true;
-        self.empty_inbox();
-    }
-
-    fn empty_inbox(&self) {
-        let submissions = mem::take(&mut self.inbox.queue().submissions);
-        self.start_submissions(submissions);
-    }
-
-    fn start_submissions(&self, submissions: Vec<Submission>) {
-        self.drive_in_batches(submissions, |inner, now, submission| {
-            let Submission {
-                id,
-                request,
-                from,
-                op,
-                address,
-                parent,
-                answer,
-            } = submission;
-            // Checked under the node's lock, so a later cancellation finds the request open.
-            if answer.is_closed() {
-                return;
-            }
-            if let Some(parent) = parent {
-                inner.node.trace_next_request(parent);
-            }
-            audit::on_behalf_of(address, || {
-                inner.start_request(now, id, op, Recipient::Task(answer), &from, request);
-            });
-        });
-    }
-
-    /// Cancels a request because no task waits for its answer.
-    fn cancel(&self, id: u64) {
-        self.drive_node(|inner, now| {
-            if let Some(id) = inner.open.cancel(id) {
-                self.metrics.cancels.inc();
-                inner.node.handle_cancel(now, &BTreeSet::from([id]));
-            }
-        });
     }
 }

@@ -17,7 +17,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::refusal::HttpError;
 use crate::{
     access::transport::Plaintext,
-    host::{Host, PendingResponse},
+    host::{Host, submit::PendingResponse},
     memory::pool::{BytePool, Permit, Permits},
     net::{address::OwnAddress, buffers::overloaded},
 };
