@@ -318,15 +318,20 @@ impl World {
             layout,
             options,
         };
-        world.network.set_distances(&world.options.sites);
-        let data = &world.options.data;
-        world.history.term_kind = data.indexed.then_some(data.term_kind);
-        world.trace.line(0, format_args!("{:?}", world.options));
-        for node in 0..world.processes.len() {
-            world.start(node);
-        }
-        world.queue.plan(AUDIT_INTERVAL, Event::Audit);
+        world.begin();
         world
+    }
+
+    /// Starts all nodes and the periodic audit.
+    fn begin(&mut self) {
+        self.network.set_distances(&self.options.sites);
+        let data = &self.options.data;
+        self.history.term_kind = data.indexed.then_some(data.term_kind);
+        self.trace.line(0, format_args!("{:?}", self.options));
+        for node in 0..self.processes.len() {
+            self.start(node);
+        }
+        self.queue.plan(AUDIT_INTERVAL, Event::Audit);
     }
 
     /// Handles events until `until`, or until a promise is broken.

@@ -21,6 +21,8 @@ use crate::{
 /// Far below the default, so that a few writes reach it.
 const SIBLINGS_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 256 << 10;
+/// The default limit of a bucket. One document may have this size even if the limit on siblings is lower.
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 const WRITES_MAX: usize = 24;
 /// What one write may add to a record or a response besides its data.
 const OVERHEAD_BYTES: usize = 1 << 10;
@@ -145,7 +147,12 @@ impl Run {
         }
         self.cluster.finish();
         let bytes = self.cluster.largest_record;
-        let is_admissible = self.has_merged || bytes <= SIBLINGS_BYTES_MAX + RECORD_METADATA_BYTES;
+        let values_max = if self.mode == Mode::Document {
+            DOCUMENT_BYTES_MAX
+        } else {
+            SIBLINGS_BYTES_MAX
+        };
+        let is_admissible = self.has_merged || bytes <= values_max + RECORD_METADATA_BYTES;
         assert!(
             is_admissible && bytes <= RECORD_FACTOR * self.written,
             "a record has {bytes} bytes"

@@ -429,7 +429,7 @@ impl Operation for HandoffOp {
             Input::Reply(reply) => self.on_receipt(cx, reply),
             Input::Notice(Notice::Item(number, done)) => self.on_job_done(cx, number, done),
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
-                self.comparison.calls.resend_if_due(cx)
+                self.comparison.calls.resend_if_due(cx);
             }
             Input::Timeout if is_comparing => self.send(cx),
             Input::Timeout if cx.now.mono < self.deadline => self.receipts.resend_if_due(cx),

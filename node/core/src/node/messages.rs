@@ -107,7 +107,7 @@ impl Parts {
             Message::BaseMissing { id, key } => peers::on_missing_base(cx, from, id, &key),
             Message::Fetch { id, request, .. } => peers::on_fetch(cx, from, id, &request),
             Message::FindAbsent { id, request, .. } => {
-                lookup::serve(cx, operations, from, id, request)
+                lookup::serve(cx, operations, from, id, request);
             }
             Message::Fetched { id, .. } => {
                 cx.peers.record_probe_reply(from, id, cx.now.mono);

@@ -1,6 +1,5 @@
 //! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
 
-use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Update, WriteRequest};
 
 use super::{
