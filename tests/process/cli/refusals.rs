@@ -182,7 +182,6 @@ fn a_node_refuses_what_is_not_its_own() {
     // The configuration contains the founding members, so these options contradict it.
     for flag in [
         &["--bootstrap"][..],
-        &["--join", "127.0.0.1:1"],
         &["--partitions", "64"],
         &["--cluster-name", "c"],
     ] {

@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(candidates("ring stage leave "), ["n3"]);
         assert_eq!(
             candidates("cluster "),
-            ["check", "help", "status", "wait-converged"]
+            ["check", "finalize", "help", "status", "wait-converged"]
         );
     }
 
