@@ -91,7 +91,10 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
     let message = refused.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("is the volume mounted?"), "{message}");
 
-    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    // A binary with RocksDB fails before it has chosen an engine, and so creates no directory.
+    if dev.path("node1/data").exists() {
+        fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    }
     fs::rename(dev.path("volume"), dev.path("node1/data")).unwrap();
     dev.node("start", 1);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);

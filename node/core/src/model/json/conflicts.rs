@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use quorate_wire::{Conflicts, ErrorBody, ErrorCode};
 
-use crate::model::json::{self, Json, Object};
+use super::{
+    reader,
+    tree::{self, Json, Object},
+};
 
 /// Returns documents that together hold all values of `conflicts`. Each field's first value is in an earlier
 /// document than its second. Written blindly with falling dates, they become the same conflicts again.
@@ -16,7 +19,7 @@ pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
     for (pointer, values) in conflicts {
         let path: Vec<_> = pointer.split('/').skip(1).map(unescape).collect();
         if !pointer.starts_with('/')
-            || path.len() > json::DEPTH_MAX
+            || path.len() > reader::DEPTH_MAX
             || values.iter().any(|value| value.starts_with(b"{"))
         {
             let message = format!(
@@ -37,9 +40,9 @@ pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
             at += 1;
         }
     }
-    let layers: Vec<_> = layers.iter().map(json::render).collect();
+    let layers: Vec<_> = layers.iter().map(tree::render).collect();
     for layer in &layers {
-        json::parse_within(layer, usize::MAX)?;
+        reader::parse_within(layer, usize::MAX)?;
     }
     Ok(layers)
 }
