@@ -3,6 +3,7 @@
 //! A repeated restore compares every key with the cluster again, because clients may have changed the
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
+mod counts;
 mod settings;
 mod writes;
 
@@ -16,11 +17,11 @@ use std::{
 use futures_util::StreamExt as _;
 use quorate_client::{Client, tools};
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
-use quorate_server::view::{self, data::BucketKeyView};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name, Restore};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
 use serde_json::json;
 
 use self::{
+    counts::RestoreCounts,
     settings::{Replicas, create, floor_above, options, raise},
     writes::RestoreWrites,
 };
@@ -30,14 +31,14 @@ use super::{
     manifest::BucketBackup,
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     selection::SelectionArgs,
-    totals::{BackupTotals, NAMES_MAX},
+    totals::BackupTotals,
 };
 use crate::cli::{
     bulk::{
         batcher::Batchers,
         checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
-        record::{BulkRecord, Purpose, RecordResult, RecordWriter, RestoreStart, still_exists},
+        record::{Purpose, RecordResult, RecordWriter, RestoreStart, still_exists},
         retry::Attempts,
         tally::BulkTally,
     },
@@ -81,21 +82,6 @@ pub(crate) struct RestoreArgs {
     dry_run: bool,
     #[command(flatten)]
     chain: ChainArgs,
-}
-
-/// Counts how many keys of a bucket ended with each result of the restore.
-#[derive(Debug, Default)]
-struct RestoreCounts {
-    added: u64,
-    replaced: u64,
-    same: u64,
-    kept: u64,
-    expired: u64,
-    failures: usize,
-    /// The first [`NAMES_MAX`] failures.
-    failed: Vec<(Name, Failure)>,
-    /// The selected keys, or the prefix, that the backup lacks.
-    missing: Vec<Name>,
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
@@ -664,60 +650,5 @@ fn verdict(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
     match sum(|counts| counts.kept) {
         0 => format!("ok  {keys}, with its values"),
         kept => format!("ok  {keys}, {kept} with other values"),
-    }
-}
-
-impl RestoreCounts {
-    /// Counts the result of restoring one record, and returns the record's size in bytes.
-    fn take(
-        &mut self,
-        written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
-        sum: &mut BackupTotals,
-    ) -> Result<u64, Failure> {
-        let (record, outcome) =
-            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
-        match outcome {
-            Ok(RecordResult::Added) => self.added += 1,
-            Ok(RecordResult::Replaced) => self.replaced += 1,
-            Ok(RecordResult::Same) => self.same += 1,
-            Ok(RecordResult::Kept) => self.kept += 1,
-            Ok(RecordResult::Expired) => {
-                self.expired += 1;
-                return Ok(record.bytes());
-            }
-            Err(failure)
-                if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) =>
-            {
-                return Err(failure);
-            }
-            Err(failure) => {
-                let bytes = record.bytes();
-                self.failures += 1;
-                if self.failed.len() < NAMES_MAX {
-                    self.failed.push((record.key, failure));
-                }
-                return Ok(bytes);
-            }
-        }
-        sum.count(&record);
-        Ok(record.bytes())
-    }
-
-    fn json(&self, name: &str) -> serde_json::Value {
-        let failed = self.failed.iter().map(|(key, failure)| {
-            let mut json = view::json(BucketKeyView::new(name, key));
-            json["code"] = json!(failure.code.as_str());
-            json["message"] = json!(failure.message);
-            json
-        });
-        let missing = self
-            .missing
-            .iter()
-            .map(|key| view::json(BucketKeyView::new(name, key)));
-        json!({
-            "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.same,
-            "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
-            "missing": missing.collect::<Vec<_>>(),
-        })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_wire::{ErrorCode, PAGE_WRITES_MAX};
 use tokio::task::{JoinError, JoinSet, yield_now};
 
-use super::RestoreCounts;
+use super::counts::RestoreCounts;
 use crate::cli::{
     bulk::{
         backup::totals::BackupTotals,

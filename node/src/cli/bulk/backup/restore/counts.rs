@@ -1,0 +1,83 @@
+//! Counts the results of one bucket's restore.
+
+use quorate_server::view::{self, data::BucketKeyView};
+use quorate_wire::{ErrorCode, Name};
+use serde_json::json;
+
+use crate::cli::{
+    bulk::{
+        backup::totals::{BackupTotals, NAMES_MAX},
+        record::{BulkRecord, RecordResult},
+    },
+    failure::Failure,
+};
+
+/// Counts how many keys of a bucket ended with each result of the restore.
+#[derive(Debug, Default)]
+pub(super) struct RestoreCounts {
+    pub(super) added: u64,
+    pub(super) replaced: u64,
+    pub(super) same: u64,
+    pub(super) kept: u64,
+    pub(super) expired: u64,
+    pub(super) failures: usize,
+    /// The first [`NAMES_MAX`] failures.
+    pub(super) failed: Vec<(Name, Failure)>,
+    /// The selected keys, or the prefix, that the backup lacks.
+    pub(super) missing: Vec<Name>,
+}
+
+impl RestoreCounts {
+    /// Counts the result of restoring one record, and returns the record's size in bytes.
+    pub(super) fn take(
+        &mut self,
+        written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
+        sum: &mut BackupTotals,
+    ) -> Result<u64, Failure> {
+        let (record, outcome) =
+            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+        match outcome {
+            Ok(RecordResult::Added) => self.added += 1,
+            Ok(RecordResult::Replaced) => self.replaced += 1,
+            Ok(RecordResult::Same) => self.same += 1,
+            Ok(RecordResult::Kept) => self.kept += 1,
+            Ok(RecordResult::Expired) => {
+                self.expired += 1;
+                return Ok(record.bytes());
+            }
+            Err(failure)
+                if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) =>
+            {
+                return Err(failure);
+            }
+            Err(failure) => {
+                let bytes = record.bytes();
+                self.failures += 1;
+                if self.failed.len() < NAMES_MAX {
+                    self.failed.push((record.key, failure));
+                }
+                return Ok(bytes);
+            }
+        }
+        sum.count(&record);
+        Ok(record.bytes())
+    }
+
+    pub(super) fn json(&self, name: &str) -> serde_json::Value {
+        let failed = self.failed.iter().map(|(key, failure)| {
+            let mut json = view::json(BucketKeyView::new(name, key));
+            json["code"] = json!(failure.code.as_str());
+            json["message"] = json!(failure.message);
+            json
+        });
+        let missing = self
+            .missing
+            .iter()
+            .map(|key| view::json(BucketKeyView::new(name, key)));
+        json!({
+            "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.same,
+            "kept": self.kept, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
+            "missing": missing.collect::<Vec<_>>(),
+        })
+    }
+}
