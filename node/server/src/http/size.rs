@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_core::message::Principal;
 use quorate_ring::Token;
-use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response};
+use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response, Version};
 use tokio::time::Instant;
 
 use super::{
@@ -19,7 +19,6 @@ use super::{
     web::{HttpFrontend, HttpState},
 };
 use crate::{
-    memory::estimates::response_bytes,
     observe::metrics::Op,
     view::size::{BucketSample, SizeView},
 };
@@ -115,7 +114,11 @@ impl BucketReader<'_> {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        Ok(item.key.len() + item.sort.len() + response_bytes(&self.send_request(request).await?))
+        let mut bytes = item.key.len() + item.sort.len();
+        if let Response::Got(got) = self.send_request(request).await? {
+            bytes += got.siblings.iter().map(Version::value_bytes).sum::<usize>();
+        }
+        Ok(bytes)
     }
 
     async fn send_request(&self, request: Request) -> Result<Response, HttpError> {

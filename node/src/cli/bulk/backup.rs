@@ -218,7 +218,7 @@ impl BackupArgs {
         chosen.sort_unstable();
         let seed = tools::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
-        let mut manifest = Manifest::new(id, cluster(client), seed, now());
+        let mut manifest = Manifest::new(id, Manifest::cluster_of(client), seed, now());
         manifest.chosen = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = &self.since {
@@ -252,7 +252,7 @@ impl BackupArgs {
         buckets.dedup();
         let since = self.since.as_ref();
         let since = since.map(|since| Since::new(folder, &Folder::open(since, &folder.keys)?));
-        let other = if manifest.cluster != cluster(client) {
+        let other = if manifest.cluster != Manifest::cluster_of(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.chosen {
             format!(
@@ -278,10 +278,6 @@ impl BackupArgs {
             program()
         )))
     }
-}
-
-fn cluster(client: &Client) -> String {
-    format!("{:032x}", client.cluster())
 }
 
 /// Copies the chosen buckets, and finishes the backup.

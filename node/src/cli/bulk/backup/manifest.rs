@@ -173,6 +173,11 @@ fn decode(text: &str) -> Bytes {
 pub(super) type KeyPosition = ((Token, usize), Name);
 
 impl Manifest {
+    /// Returns the id of the client's cluster, as a manifest stores it.
+    pub(super) fn cluster_of(client: &quorate_client::Client) -> String {
+        format!("{:032x}", client.cluster())
+    }
+
     pub(super) fn new(id: String, cluster: String, seed: u32, began: String) -> Self {
         Self {
             format: FORMAT,

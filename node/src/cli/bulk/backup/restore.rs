@@ -27,8 +27,7 @@ use self::{
 };
 use super::{
     access::{self, AccessPlan, AccessScope},
-    cluster,
-    manifest::BucketBackup,
+    manifest::{BucketBackup, Manifest},
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     selection::SelectionArgs,
     totals::BackupTotals,
@@ -203,7 +202,7 @@ impl RestoreArgs {
                 .buckets
                 .iter()
                 .any(|part| incarnation(&part.settings) == here);
-        let is_refounded = !is_original && manifest.cluster == cluster(client);
+        let is_refounded = !is_original && manifest.cluster == Manifest::cluster_of(client);
         let is_whole = self.bucket.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
