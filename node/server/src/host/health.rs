@@ -95,7 +95,9 @@ impl HealthMonitor {
         if store.is_corrupt() {
             let message = format!(
                 "the store of {name} is corrupt, and is kept because it may hold the last copy of some \
-                 data: start all members, or save what is readable and see \"Corrupt data\" in the manual"
+                 data: a rebuild needs all other members up and not rebuilding, and no bucket with only one \
+                 replica. If that is not possible, save what is readable and see \
+                 \"Corrupt data\" in the manual"
             );
             all.push(NodeCondition::warning(ConditionKind::CorruptStore, message));
         }

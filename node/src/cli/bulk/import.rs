@@ -53,7 +53,10 @@ use super::{
     record::{RestoreStart, still_exists},
     tally::BulkTally,
 };
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{Out, note},
+};
 
 /// The number of keys that the import remembers, which takes 18 MiB. A later line with another key that came
 /// before costs one more request, and is not counted as a replacement.
@@ -82,7 +85,8 @@ pub(crate) struct ImportArgs {
     bucket: String,
     /// The file; `-` is stdin.
     file: PathBuf,
-    /// The input format; by default it is detected from the first line.
+    /// The input format. By default, jsonl and tsv are detected from the first line, and csv only from the
+    /// file extension (.csv or .csv.gz).
     #[arg(long, value_enum)]
     format: Option<LineFormat>,
     /// The field or column that contains the key. With this option, tsv needs a header line, as csv
@@ -329,6 +333,8 @@ impl ImportRun<'_> {
             numbers: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
+        let lacks_sort_keys =
+            self.bucket.sorted && self.args.sort.is_none() && !lines.has_records();
         let mut source = LineSource::Values;
         if lines.has_records() {
             source = LineSource::Export;
@@ -340,6 +346,12 @@ impl ImportRun<'_> {
         let lines = lines.read(input);
         let part = move || Some((file.as_ref()?.stream_position().ok()?, size?));
         self.write(lines, source, part).await?;
+        if lacks_sort_keys && self.tally.replaced_count() != 0 {
+            note(
+                "warning: the bucket is sorted, but without --sort only the last line of each key was kept. \
+                 To keep every line, import into an empty bucket with --key FIELD --sort FIELD",
+            );
+        }
         Ok(self.report_lines())
     }
 

@@ -11,7 +11,9 @@ use quorate_client::{Client, tools};
 use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{cluster::SiteView, health::conditions, text::duration};
-use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeStatus};
+use quorate_wire::{
+    BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeCondition, NodeStatus,
+};
 use serde_json::{Value, json};
 
 use super::rotation::lockout;
@@ -36,7 +38,7 @@ pub(crate) struct CheckArgs {
 /// The state that the cluster would be in if the given nodes stopped.
 struct AfterStop<'a> {
     ring: &'a Ring,
-    /// The nodes that are to stop, and those that are down, silent or in a critical condition.
+    /// The nodes that are to stop, and those that are down, silent, corrupt or in a critical condition.
     gone: BTreeSet<String>,
     /// The nodes that are being refilled after losing their data. They count for write quorums, but
     /// not for reads.
@@ -51,8 +53,7 @@ impl<'a> AfterStop<'a> {
             let nodes = status.nodes.iter().filter(|node| matches(node));
             nodes.map(|node| node.name.clone()).collect()
         };
-        let mut gone =
-            names(&|node| is_absent(node) || conditions(node).iter().any(|found| found.critical));
+        let mut gone = names(&|node| is_absent(node) || conditions(node).iter().any(is_disabling));
         gone.extend(down.iter().cloned());
         Self {
             ring,
@@ -117,6 +118,11 @@ const fn is_absent(node: &NodeStatus) -> bool {
     !node.applicant && (!node.has_answered() || !node.state.is_alive())
 }
 
+/// True if a node with this condition counts for no quorum. A corrupt store may fail for any key.
+fn is_disabling(condition: &NodeCondition) -> bool {
+    condition.critical || condition.kind == ConditionKind::CorruptStore
+}
+
 /// Says why nodes that are not to stop cannot be counted on.
 fn impairments(status: &ClusterStatus, down: &[String]) -> Vec<String> {
     let mut all = Vec::new();
@@ -129,7 +135,7 @@ fn impairments(status: &ClusterStatus, down: &[String]) -> Vec<String> {
             all.push(format!("{} is down or not responding", node.name));
         }
         let mut found = conditions(node);
-        found.retain(|found| found.critical || found.kind == ConditionKind::DiskFull);
+        found.retain(|found| is_disabling(found) || found.kind == ConditionKind::DiskFull);
         all.extend(found.into_iter().map(|found| found.message));
     }
     all
@@ -464,7 +470,6 @@ impl CheckArgs {
 #[cfg(test)]
 mod tests {
     use quorate_ring::{Member, Partitions};
-    use quorate_wire::NodeCondition;
 
     use super::*;
 
@@ -536,6 +541,7 @@ mod tests {
         for (kind, critical, stops, failing) in [
             (ConditionKind::DiskHanging, true, "n1", (16, 16)),
             (ConditionKind::DiskHanging, true, "n3", (0, 0)),
+            (ConditionKind::CorruptStore, false, "n1", (16, 16)),
             (ConditionKind::DiskFull, false, "n1", (0, 16)),
             (ConditionKind::CertificateMismatch, false, "n1", (0, 0)),
         ] {

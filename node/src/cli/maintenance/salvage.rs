@@ -252,11 +252,13 @@ impl SalvageArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let mut done = SalvageResult::default();
+        let mut has_match = false;
         let mut after = None;
         loop {
             let page = self.page(client, after).await?;
             let mut over = Vec::new();
             for row in page.rows.iter().filter(|row| self.is_meant(row, key)) {
+                has_match = true;
                 if self.discard || self.write_back(client, row, &mut done).await? {
                     over.push(row.id.clone());
                 }
@@ -264,6 +266,14 @@ impl SalvageArgs {
             done.discarded += self.drop_them(client, over).await?;
             let Some(next) = page.next else { break };
             after = Some(next);
+        }
+        if self.restore && key.is_some() && !has_match {
+            let node = &self.node;
+            let message = format!(
+                "{node} has no quarantined record with this bucket and key; nothing was restored. \
+                 List its records with `quorate salvage {node}`"
+            );
+            return Err(Failure::new(ErrorCode::NotFound, message));
         }
         let exit = done.exit();
         out.answer(done.json(&self.node), || done.lines(&self.node))?;
@@ -511,6 +521,13 @@ impl SalvageResult {
         let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
+        if error.code == ErrorCode::UnknownBucket && bucket(row).contains('@') {
+            json["message"] = json!(
+                "the record belongs to a bucket version that was swapped out, and stays in quarantine. \
+                 Repeat the command without --restore and --all to see its values, write those that you \
+                 need with `quorate put`, and then use --discard"
+            );
+        }
         self.refused.push(json);
     }
 

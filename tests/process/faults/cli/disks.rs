@@ -241,6 +241,10 @@ fn a_corrupt_single_node_serves_what_is_readable() {
         (1..10).contains(&failed.len()) && !failed.contains(&3),
         "{failed:?}"
     );
+    wait_until("the scrub reports the corruption", || {
+        let scrubbed = dev.run(&["scrub", "--wait"]);
+        scrubbed.exit != 0 && scrubbed.json.to_string().contains("is corrupt")
+    });
 }
 
 #[test]

@@ -70,6 +70,7 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     assert_eq!(dev.run(&["salvage", "n2"]).json["records"], 0);
     assert_eq!(value(&dev, "l", "3").as_deref(), Some("second"));
 
+    assert_eq!(dev.run(&words("salvage n2 default k --restore")).exit, 3);
     assert_eq!(dev.run(&["salvage", "n9"]).exit, 2);
     assert_eq!(dev.run(&["salvage", "n2", "default"]).exit, 2);
     assert_eq!(dev.run(&["salvage", "n2", "--restore"]).exit, 2);

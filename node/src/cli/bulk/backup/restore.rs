@@ -118,8 +118,8 @@ impl RestoreArgs {
             None
         };
         let mut access = Box::pin(self.plan_access(client, &chain, retry_for)).await?;
+        Box::pin(check_allowed(client, retry_for)).await?;
         if !self.dry_run {
-            Box::pin(check_allowed(client, retry_for)).await?;
             // Revoked credentials must never see the restored data.
             Box::pin(access.apply(client, retry_for)).await?;
         }
@@ -453,6 +453,13 @@ impl RestoreArgs {
                 .admin()
                 .create_index(goal.name, &index.name, &index.pointer, index.kind)
                 .await?;
+            if goal.bucket.is_some() {
+                note(&format!(
+                    "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
+                     with `quorate index drop`",
+                    index.name, goal.name
+                ));
+            }
         }
         let purpose = if self.replace {
             Purpose::Replace
