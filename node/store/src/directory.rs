@@ -40,7 +40,7 @@ const FIRST_FORMAT: u32 = 3;
 
 const FORMAT_PREFIX: &str = "quorate store ";
 /// How the names in a data directory begin.
-const OWN_FILES: [&str; 9] = [
+const OWN_FILES: &[&str] = &[
     ".gitignore",
     ".tmp",
     "FORMAT",
@@ -50,6 +50,9 @@ const OWN_FILES: [&str; 9] = [
     "lost+found",
     "mark",
     "net.",
+    "founding.",
+    "second-cluster.",
+    "refused-clone",
 ];
 
 /// Why a data directory cannot be used. Nothing in it was changed.
