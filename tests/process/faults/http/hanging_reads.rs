@@ -31,6 +31,22 @@ fn restart_on_a_bad_disk(dev: &Dev) {
     dev.ok(&["compact"]);
 }
 
+/// Injects `fault` (`hangs` or `fails`) into n1's disk. `read` reads keys, and returns whether it met the fault.
+///
+/// The keys share one block. If a background scan caches it between the compaction and the fault, no read
+/// needs the disk, so the preparation is repeated.
+fn break_disk(dev: &Dev, fault: &str, read: impl Fn() -> bool) {
+    for _ in 0..10 {
+        restart_on_a_bad_disk(dev);
+        fs::write(dev.path(fault), "").unwrap();
+        if read() {
+            return;
+        }
+        fs::remove_file(dev.path(fault)).unwrap();
+    }
+    panic!("the reads never wait for a disk that {fault}");
+}
+
 #[test]
 fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stops() {
     let dev = Dev::start();
@@ -41,18 +57,17 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
         assert_eq!(http.put(&path, b"old", &[]).status, 200);
     }
     dev.ok(&["cluster", "wait-converged"]);
-    restart_on_a_bad_disk(&dev);
-    fs::write(dev.path("hangs"), "").unwrap();
-
-    std::thread::scope(|scope| {
-        for path in keys {
-            let http = &http;
-            scope.spawn(move || {
-                wait_until("the key is read", || http.get(&path, &[]).body == b"old");
-            });
-        }
+    break_disk(&dev, "hangs", || {
+        std::thread::scope(|scope| {
+            for path in keys.clone() {
+                let http = &http;
+                scope.spawn(move || {
+                    wait_until("the key is read", || http.get(&path, &[]).body == b"old");
+                });
+            }
+        });
+        http.metrics()[WAITING] > 64.0
     });
-    assert!(http.metrics()[WAITING] > 64.0, "all readers hang");
     for check in ["/health/ready", "/health/quorum"] {
         wait_until("the node says that its disk hangs", || {
             let answer = http.get(check, &[]);
@@ -86,14 +101,15 @@ fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_da
     let dev = Dev::with_engine(1, engine);
     let http = HttpClient::of(&dev, 1);
     assert_eq!(http.put("/kv/default/k", b"the only copy", &[]).status, 200);
-    restart_on_a_bad_disk(&dev);
-    fs::write(dev.path("fails"), "").unwrap();
-    dev.refused(
-        5,
-        "unavailable",
-        &["get", "default", "k", "--timeout", "500ms"],
-    );
-    assert!(http.metrics()[WAITING] >= 1.0);
+    break_disk(&dev, "fails", || {
+        let got = dev.run(&["get", "default", "k", "--timeout", "500ms"]);
+        if got.exit == 0 {
+            assert_eq!(got.values(), ["the only copy"]);
+            return false;
+        }
+        assert_eq!((got.exit, got.code()), (5, "unavailable"));
+        http.metrics()[WAITING] >= 1.0
+    });
     let readiness = || http.get("/health/ready", &[]).status;
     wait_until("the node is not ready", || readiness() == 503);
     fs::remove_file(dev.path("fails")).unwrap();
