@@ -28,7 +28,7 @@ fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
 #[test]
 fn an_export_has_the_conflicts_that_other_responses_omit() {
     let dev = Dev::shared();
-    dev.insist(&words("bucket create long-paths --mode document"));
+    dev.ok(&words("bucket create long-paths --mode document"));
     let web = HttpClient::of(&dev, 1);
     let [_, written] = [1, 2].map(|value| {
         let fields = (0..200)
@@ -101,7 +101,7 @@ fn a_rollback_warns_about_an_unreachable_node() {
 #[test]
 fn a_rejected_patch_of_a_strong_key_names_its_limit() {
     let dev = Dev::shared();
-    dev.insist(&words("bucket create named-limits --mode strong"));
+    dev.ok(&words("bucket create named-limits --mode strong"));
     let fields = |count| {
         (0..count)
             .map(|n: u32| (n.to_string(), 1))

@@ -111,9 +111,9 @@ fn deletes_empty_a_disk_that_the_store_has_filled() {
             refusals = 0;
         }
         refusals += 1;
-        refusals > 10 && engine.reader().statistics().pending_compaction_bytes == 0
+        // A slow compaction causes early refusals, and may have ended since the last of them.
+        count > 1_500 && refusals > 10 && engine.reader().statistics().pending_compaction_bytes == 0
     });
-    assert!(count > 1_500, "{count}");
     for number in 0..count {
         until("a delete is accepted", || {
             put(&mut engine, number, "tombstone".into())

@@ -177,6 +177,7 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
     let replace = ["restore", "b", "--as", "few", "--replace", "--dry-run"];
     dev.ok(&replace);
     assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["precious"]);
+    dev.let_writes_age();
     dev.ok(&replace[..5]);
     assert_eq!(dev.ok(&["get", "few", "k"]).values(), ["a", "b", "c"]);
 }
@@ -391,6 +392,7 @@ fn a_strong_key_is_restored_without_a_change_of_its_bucket() {
             .unwrap()
     };
     let before = version();
+    dev.let_writes_age();
     dev.ok(&words("restore b --bucket fenced --key k --replace"));
     assert_eq!(version(), before + 1);
 }

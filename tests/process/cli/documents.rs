@@ -222,6 +222,7 @@ fn restore_conflicts(dev: &Dev) {
     dev.ok(&words("restore monday --as again --merge"));
     assert_eq!(export("again"), tuesday, "the conflicts stay resolved");
     printed(dev, r#"patch again ann {"n":0,"new":1}"#);
+    dev.let_writes_age();
     dev.ok(&words("restore monday --as again --replace"));
     assert_eq!(export("again"), monday);
 }

@@ -331,6 +331,14 @@ impl Dev {
     pub fn let_copy_age(&self) {
         std::thread::sleep(Duration::from_secs(5));
     }
+
+    /// Sleeps until `restore --replace` would replace what has been written so far.
+    ///
+    /// A restore keeps what was written after its start, and a delayed response makes it date that start too
+    /// early.
+    pub fn let_writes_age(&self) {
+        std::thread::sleep(Duration::from_secs(1));
+    }
 }
 
 /// Clients of the library, and the load generator.

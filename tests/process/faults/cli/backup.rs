@@ -126,6 +126,7 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
     put("before", "mistake");
     dev.ok(&["bucket", "drop", "all", "--yes"]);
     dev.node("stop", 3);
+    dev.let_writes_age();
     let mut restore = dev.command(&["restore", "b", "--replace"]);
     let restore = restore.stdout(Stdio::piped()).spawn().unwrap();
     dev.insist(&["bucket", "show", "all"]);

@@ -71,7 +71,12 @@ fn damage(dev: &Dev, number: u16) {
     let (bytes, path) = tables(dev, number).pop().unwrap();
     let file = OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"damage", bytes / 2).unwrap();
-    dev.node("start", number);
+    let started = dev.run(&["dev", "node", "start", &number.to_string()]);
+    if started.exit != 0 {
+        // A node that finds the damage at once restarts itself, and seems to have exited during its `exec`.
+        wait_until("the node has restarted itself", || dev.runs(number));
+        dev.node("start", number);
+    }
 }
 
 fn wait_until_whole(dev: &Dev) {
@@ -273,7 +278,9 @@ fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
     let log = OpenOptions::new().write(true).open(logs.pop().unwrap().1);
     log.unwrap().set_len(500_000).unwrap();
     dev.node("start", 1);
-    assert!(dev.log(1).contains("has lost acknowledged writes"));
+    wait_until("n1 logs the loss", || {
+        dev.log(1).contains("has lost acknowledged writes")
+    });
     wait_until_whole(&dev);
     assert!(export(&dev, "default") == before, "the data has changed");
 }

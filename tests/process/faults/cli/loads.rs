@@ -7,7 +7,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{Dev, ended, wait_until, words};
+use quorate_harness::{Dev, ended, output::export, wait_until, words};
 
 const KEYS: usize = 3_000;
 
@@ -67,18 +67,26 @@ fn a_killed_restore_checks_every_key_again() {
     fs::write(dev.dir.path().join("in"), &text).unwrap();
     dev.ok(&words("import default in"));
     dev.ok(&words("backup saved"));
-    let mut restore = dev
-        .command(&words("restore saved --as copy"))
-        .spawn()
-        .unwrap();
     let mut restored = String::new();
-    wait_until("a part is restored", || {
-        let listed = dev.plain(&words("keys copy --limit 1")).output().unwrap();
-        restored = String::from_utf8(listed.stdout).unwrap();
-        !restored.trim().is_empty()
+    wait_until("a restore is killed before its end", || {
+        let mut restore = dev
+            .command(&words("restore saved --as copy"))
+            .spawn()
+            .unwrap();
+        wait_until("a part is restored", || {
+            let listed = dev.plain(&words("keys copy --limit 1")).output().unwrap();
+            restored = String::from_utf8(listed.stdout).unwrap();
+            !restored.trim().is_empty()
+        });
+        restore.kill().unwrap();
+        restore.wait().unwrap();
+        // The exit status cannot tell, because a restore removes its checkpoint before it exits.
+        let is_partial = export(&dev, "copy").len() < 8 * KEYS;
+        if !is_partial {
+            dev.ok(&words("bucket drop copy --yes"));
+        }
+        is_partial
     });
-    restore.kill().unwrap();
-    assert!(!restore.wait().unwrap().success(), "it was interrupted");
     dev.refused(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
     dev.ok(&["delete", "copy", restored.trim()]);
     assert_eq!(

@@ -223,8 +223,7 @@ fn commands_that_are_killed_and_repeated_or_run_twice_at_once_claim_only_what_is
         change(&dev, rng, 0.5);
         kill_within(&restore, 3 * time, rng);
         change(&dev, rng, 0.5);
-        // A restore keeps what was written after its start, which it knows only approximately.
-        sleep(Duration::from_secs(1));
+        dev.let_writes_age();
         for mut child in [spawn(&restore), spawn(&restore)] {
             assert!(child.wait().unwrap().success());
         }
