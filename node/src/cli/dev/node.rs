@@ -247,12 +247,20 @@ impl DevNode {
     }
 
     pub(super) async fn wait_ready(&self) -> Result<(), Failure> {
+        const ABSENCES_MAX: u32 = 50;
+        let mut absences = 0;
         let deadline = Instant::now() + READY_MAX;
         while Instant::now() < deadline {
             if self.is_ready() {
                 return Ok(());
             }
-            if self.pid().is_none() {
+            // A node that restarts itself to rebuild its store has no command line during the `exec`.
+            absences = if self.pid().is_none() {
+                absences + 1
+            } else {
+                0
+            };
+            if absences == ABSENCES_MAX {
                 return Err(self.died());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

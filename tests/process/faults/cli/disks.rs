@@ -71,12 +71,7 @@ fn damage(dev: &Dev, number: u16) {
     let (bytes, path) = tables(dev, number).pop().unwrap();
     let file = OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"damage", bytes / 2).unwrap();
-    let started = dev.run(&["dev", "node", "start", &number.to_string()]);
-    if started.exit != 0 {
-        // A node that finds the damage at once restarts itself, and seems to have exited during its `exec`.
-        wait_until("the node has restarted itself", || dev.runs(number));
-        dev.node("start", number);
-    }
+    dev.node("start", number);
 }
 
 fn wait_until_whole(dev: &Dev) {
