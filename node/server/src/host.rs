@@ -76,7 +76,7 @@ use crate::{
         report::report,
         traces::Tracer,
     },
-    os::clock::Clock,
+    os::{alarm::reschedule, clock::Clock},
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
@@ -100,8 +100,8 @@ pub(super) struct Host {
     pub(super) tokens: ArcSwap<TokenVerifier>,
     /// The setting `revoked_tokens`.
     pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
-    /// Wakes the timer task when the node's next timeout has moved earlier.
-    sooner: Notify,
+    /// Wakes the timer task when the node's next timeout has moved.
+    rearm: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
     commands: Notify,
     readers: Readers,
@@ -260,7 +260,7 @@ impl Host {
                 armed: None,
                 failure: None,
             }),
-            sooner: Notify::new(),
+            rearm: Notify::new(),
             commands: Notify::new(),
             readers: parts.readers,
             clock: parts.clock,
@@ -329,7 +329,7 @@ impl Host {
             self.commands.notify_one();
         }
         if is_sooner {
-            self.sooner.notify_one();
+            self.rearm.notify_one();
         }
         result
     }
@@ -540,11 +540,11 @@ impl Host {
         let sleep = sleep_until(tokio::time::Instant::now());
         tokio::pin!(sleep);
         loop {
-            // Biased: stopping comes first, then an earlier timeout, then the timeout itself.
+            // Biased: stopping comes first, then a moved timeout, then the timeout itself.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = self.sooner.notified() => {}
+                () = self.rearm.notified() => {}
                 () = sleep.as_mut() => self.drive_node(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
@@ -553,9 +553,18 @@ impl Host {
                 inner.armed
             };
             match next {
-                Some(next) => sleep.as_mut().reset(self.clock.to_tokio_instant(next)),
+                Some(next) => reschedule(sleep.as_mut(), self.clock.to_tokio_instant(next)),
                 None => return,
             }
+        }
+    }
+
+    /// Spares the timer task the wake-up for a timeout that is no longer needed, such as that of an answered
+    /// probe. After each request, this would cost more than it saves.
+    pub(super) fn postpone_timer(&self) {
+        let inner = self.inner();
+        if inner.armed < inner.node.poll_timeout() {
+            self.rearm.notify_one();
         }
     }
 

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use quinn::{Endpoint, Runtime as _, TokioRuntime};
+use quinn::{Endpoint, Runtime as _};
 use quorate_client::{transport, transport::close};
 use quorate_ring::NodeId;
 use quorate_wire::Hello;
@@ -54,7 +54,7 @@ use crate::{
         listener,
     },
     observe::{metrics::Metrics, telemetry, traces},
-    os::{clock::Clock, random},
+    os::{alarm::QuicRuntime, clock::Clock, random},
     quic::{
         accept::{self, QuicAcceptor},
         incumbents::Incumbents,
@@ -341,7 +341,7 @@ fn build_quic_endpoint(
     booted: &Booted,
     udp: UdpSocket,
 ) -> Result<Endpoint, ServeError> {
-    let socket = TokioRuntime
+    let socket = QuicRuntime
         .wrap_udp_socket(udp)
         .map_err(ServeError::Start)?;
     let socket = delay::wrap_socket(config, socket);
@@ -353,7 +353,7 @@ fn build_quic_endpoint(
         booted.keys.endpoint_config(),
         Some(accept::server_config(&booted.credentials, booted.budget)?),
         socket,
-        Arc::new(TokioRuntime),
+        Arc::new(QuicRuntime),
     )
     .map_err(ServeError::Start)
 }

@@ -20,6 +20,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The pause while the pools are blocked already. Thousands of idle connections can make that last.
 const PAUSE_BLOCKED: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A process grows only while it computes. So while it is small, a pause also lasts until the process has
+/// used this part of it as CPU time. That delays no check of a busy node, and lets an idle one sleep.
+const PAUSE_CPU_PARTS: u32 = 16;
+/// Shorter pauses ignore the CPU time, because the kernel may look at it only every 10 ms.
+const CPU_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// How long the allocator returns freed memory at once, after the process was last found large.
 const EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
 /// What remains of a pool when memory is critical. It suffices for the requests with small values.
@@ -82,16 +87,34 @@ pub(crate) fn spawn_memory_monitor(
             } else {
                 blocked = None;
             }
-            connections.set_short_of_memory(bytes > budget - budget / 32);
+            let is_short = bytes > budget - budget / 32;
+            connections.set_short_of_memory(is_short);
             let pause = Duration::from_millis((large.saturating_sub(bytes) / GROWTH) as u64);
             let least = if blocked.is_some() {
                 PAUSE_BLOCKED
             } else {
                 PAUSE_MIN
             };
-            thread::sleep(pause.clamp(least, PAUSE_MAX));
+            let pause = pause.clamp(least, PAUSE_MAX);
+            let began = Instant::now();
+            if was_large.is_none() && !is_short && pause >= CPU_PAUSE_MIN {
+                sleep_for_cpu_time(pause / PAUSE_CPU_PARTS);
+            }
+            thread::sleep(pause.saturating_sub(began.elapsed()));
         }
     };
     let thread = thread::Builder::new().name("memory".to_owned());
     thread.spawn(watch).map(drop)
 }
+
+/// Sleeps until all threads together have computed for `time`. May return early, which costs only a check.
+#[cfg(target_os = "linux")]
+fn sleep_for_cpu_time(time: Duration) {
+    use nix::time::{ClockId, ClockNanosleepFlags, clock_nanosleep};
+
+    let clock = ClockId::CLOCK_PROCESS_CPUTIME_ID;
+    let _ = clock_nanosleep(clock, ClockNanosleepFlags::empty(), &time.into());
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn sleep_for_cpu_time(_: Duration) {}

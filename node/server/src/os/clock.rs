@@ -14,6 +14,25 @@ pub(crate) fn until_tick(now_ms: u64, period: Duration) -> Duration {
     Duration::from_millis(period_ms - now_ms % period_ms + TICK_DELAY_MS)
 }
 
+/// Sleeps for `time`, give or take 0.3 s, in order to share a wake-up with the periodic tasks.
+pub(crate) async fn sleep_about(time: Duration) {
+    tokio::time::sleep(round_to_tick(wall_ms(), time)).await;
+}
+
+fn round_to_tick(now_ms: u64, time: Duration) -> Duration {
+    const PERIOD: Duration = Duration::from_millis(500);
+    let least = time.saturating_sub(PERIOD / 2);
+    let least_ms = u64::try_from(least.as_millis()).expect("the time is short");
+    least + until_tick(now_ms.saturating_add(least_ms), PERIOD)
+}
+
+fn wall_ms() -> u64 {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH);
+    wall.map_or(0, |wall| {
+        u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
+    })
+}
+
 /// A clock that counts from the start of the node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -29,12 +48,9 @@ impl Clock {
 
     /// The monotonic time and the wall-clock time.
     pub(crate) fn now(self) -> Moment {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         Moment {
+            wall_ms: wall_ms(),
             mono: self.mono(),
-            wall_ms: wall.map_or(0, |wall| {
-                u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
-            }),
         }
     }
 
@@ -53,5 +69,20 @@ impl Clock {
     /// Converts an instant of the node's clock to a tokio instant, for timers.
     pub(crate) fn to_tokio_instant(self, instant: Instant) -> tokio::time::Instant {
         (self.start + instant.since(Instant::START)).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rounded_sleep_ends_at_a_nearby_tick() {
+        for now_ms in 0..1_000 {
+            let time = round_to_tick(now_ms, Duration::from_secs(3));
+            let time_ms = u64::try_from(time.as_millis()).unwrap();
+            assert!(time_ms.abs_diff(3_000) < 300);
+            assert_eq!((now_ms + time_ms) % 500, TICK_DELAY_MS);
+        }
     }
 }

@@ -373,6 +373,7 @@ impl QuicAcceptor {
         reader.feed(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
             self.host.on_peer_messages([frame], from);
+            self.host.postpone_timer();
         }
     }
 

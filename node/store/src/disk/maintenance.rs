@@ -10,7 +10,7 @@ use quorate_core::effect::api::Compaction;
 
 use crate::{engine::CommitError, options::MIB};
 
-/// How often the maintenance thread looks for work.
+/// How often the maintenance thread looks for work while a fjall store changes.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 
 /// Why an engine did not write or sync.
@@ -115,6 +115,16 @@ impl MaintenanceQueue {
             self.changed
                 .wait_while(self.state(), |state| state.is_awaited),
         );
+    }
+
+    /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested or a read has failed.
+    pub(crate) fn sleep_until_needed(&self, time: Duration) {
+        let is_idle = |state: &mut MaintenanceState| {
+            !state.is_urgent()
+                && state.suspect.is_none()
+                && state.wished <= state.compaction.fulfilled
+        };
+        drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.

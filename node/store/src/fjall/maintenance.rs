@@ -74,7 +74,16 @@ struct Maintenance<'a> {
 
 impl Maintenance<'_> {
     fn run(mut self) {
+        let mut seen = None;
         loop {
+            // Without writes, flushes and compactions, there is nothing to catch up on before the next look.
+            let statistics = Some(self.fjall.statistics());
+            if statistics == seen {
+                let pause = self.look_at.saturating_duration_since(Instant::now());
+                self.queue
+                    .sleep_until_needed(pause.min(LOW_LOOK_PAUSE).saturating_sub(TICK));
+            }
+            seen = statistics;
             self.queue.sleep(TICK);
             let state = self.queue.state();
             let wished = state.wished;

@@ -1,21 +1,19 @@
 //! The maintenance thread on RocksDB: it notices background errors, and compacts ranges with much garbage.
 
-use std::{error::Error, mem};
+use std::{error::Error, mem, time::Duration};
 
 use quorate_core::effect::api::Compaction;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::{adapter::Rocks, garbage::Span, settings::memtable_bytes};
-use crate::disk::{
-    adapter::Adapter as _,
-    maintenance::{TICK, Threshold},
-    writer::SharedWriter,
-};
+use crate::disk::{adapter::Adapter as _, maintenance::Threshold, writer::SharedWriter};
 
+/// How often the thread looks for background errors. A commit notices them by itself.
+const TICK: Duration = Duration::from_secs(1);
 /// The ticks between two looks at the garbage.
-const TICKS_PER_LOOK: u64 = 20;
+const TICKS_PER_LOOK: u64 = 5;
 /// RocksDB checks every five seconds whether a full disk has room again. It gets twice that time.
-const RESUME_TICKS: u64 = 40;
+const RESUME_TICKS: u64 = 10;
 /// A compaction proceeds in slices of at least this many SSTables, and reports its progress in between.
 const SLICE_TABLES: usize = 64;
 
@@ -25,7 +23,7 @@ pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
     // The estimate of garbage does not survive a restart.
     let mut has_unknown_garbage = rocks.number("live-sst-files-size") > 0;
     for tick in 1..u64::MAX {
-        rocks.queue.sleep(TICK);
+        rocks.queue.sleep_until_needed(TICK);
         // Nothing can be repaired while the database is open.
         rocks.queue.change(|state| state.is_awaited = false);
         let state = rocks.queue.state();

@@ -1,0 +1,82 @@
+//! A timer that wakes no thread at a deadline that was postponed.
+//!
+//! Tokio postpones a timer lazily: it wakes at the old deadline, and only then files the timer again. That
+//! suits a busy node. But an idle one would wake for the timeout of each message that was answered in time.
+
+use std::{
+    io,
+    net::UdpSocket,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
+use tokio::time::{Sleep, sleep_until};
+
+/// A busy connection postpones its timer a little with every packet. Up to this much, that stays lazy.
+const LAZY_MAX: Duration = Duration::from_millis(50);
+
+/// Gives a timer another deadline. The caller must poll it again afterwards.
+pub(crate) fn reschedule(mut sleep: Pin<&mut Sleep>, deadline: tokio::time::Instant) {
+    if deadline.saturating_duration_since(sleep.deadline()) > LAZY_MAX {
+        sleep.set(sleep_until(deadline));
+    } else {
+        Sleep::reset(sleep, deadline);
+    }
+}
+
+/// Runs QUIC on Tokio, with timers that use [`reschedule`].
+#[derive(Debug)]
+pub(crate) struct QuicRuntime;
+
+impl Runtime for QuicRuntime {
+    fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        Box::pin(Alarm(Box::pin(sleep_until(deadline.into()))))
+    }
+
+    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        TokioRuntime.spawn(future);
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+}
+
+/// The timer of one connection. Quinn polls it after each reset.
+#[derive(Debug)]
+struct Alarm(Pin<Box<Sleep>>);
+
+impl AsyncTimer for Alarm {
+    fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
+        reschedule(self.0.as_mut(), deadline.into());
+    }
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        Future::poll(self.0.as_mut(), context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::poll_fn, task::Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_latest_deadline_counts() {
+        let start = Instant::now();
+        let mut alarm = QuicRuntime.new_timer(start);
+        for delay in [LAZY_MAX / 2, LAZY_MAX * 2] {
+            alarm.as_mut().reset(start + delay);
+            poll_fn(|context| alarm.as_mut().poll(context)).await;
+        }
+        alarm.as_mut().reset(start + Duration::from_hours(24));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(alarm.as_mut().poll(&mut context).is_pending());
+        alarm.as_mut().reset(start);
+        poll_fn(|context| alarm.as_mut().poll(context)).await;
+    }
+}
