@@ -317,7 +317,7 @@ impl Bucket {
     /// replaces it, and different siblings must be merged first. Other buckets refuse it.
     pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
         // A session must not add its context, which would be a condition.
-        let put = self.put(key, Bytes::new()).context(None);
+        let put = self.put(key, Bytes::new()).without_implicit_context();
         put.applied_as(quorate_wire::Update::Renew)
     }
 

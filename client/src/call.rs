@@ -475,7 +475,7 @@ impl Call<'_> {
         self.received(frame, &flight)
     }
 
-    /// Decodes an answer, and records its latency and its time.
+    /// Decodes an answer, and records its latency, its time and the bucket's replica count.
     fn received(&self, frame: Frame, flight: &PendingAttempt) -> AttemptResult {
         let now = Instant::now();
         if flight.counted.is_some() {
@@ -488,6 +488,12 @@ impl Call<'_> {
                 | Response::Ring(RingReply { time_ms, .. }) = response
                 {
                     self.pool.clock.observe(time_ms, flight.started, now);
+                }
+                if let Response::Got(got) = &response
+                    && let Some(count) = got.replicas
+                    && let Request::Get(get) = &*self.request
+                {
+                    self.pool.set_replicas(&get.bucket, count);
                 }
                 AttemptResult::Answer(response)
             }

@@ -20,11 +20,11 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
     sync::{Notify, Semaphore, oneshot},
     task::yield_now,
-    time::Instant,
+    time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{pending::Pending, transport::close};
+use crate::{pending::Pending, routing::FAR_MIN, transport::close};
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request,
     frame::{append_cancel, kind},
@@ -53,6 +53,8 @@ const QUIET: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
 const DEAD: Duration = Duration::from_millis(700);
+/// The first pause before a node that seems distant is measured again. Each further pause is 50 % longer.
+const REMEASURE_AFTER: Duration = Duration::from_millis(100);
 
 /// Why a request was not sent.
 #[derive(Debug)]
@@ -131,6 +133,7 @@ impl Lane {
             polls_unread: Semaphore::new(0),
         });
         tracker.spawn(lane.clone().pace_polls());
+        tracker.spawn(lane.clone().remeasure_distance());
         tracker.spawn(lane.clone().write(send));
         tracker.spawn(lane.clone().read(receive, reader, told_ring));
         lane
@@ -208,6 +211,18 @@ impl Lane {
                 probe.answer().await;
             }
             self.polls_allowed.add_permits(POLL_GROUP.into());
+        }
+    }
+
+    /// Probes a node that seems distant, in case it was only busy during the handshake. Routing avoids such a
+    /// node, so no request would correct the estimate. Nor do keep-alives, whose acknowledgements are delayed.
+    async fn remeasure_distance(self: Arc<Self>) {
+        let mut pause = REMEASURE_AFTER;
+        while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > FAR_MIN {
+            if let Ok(mut probe) = self.send(&Request::Ring) {
+                probe.answer().await;
+            }
+            pause += pause / 2;
         }
     }
 

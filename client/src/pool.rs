@@ -386,6 +386,13 @@ impl Pool {
         chosen.cloned()
     }
 
+    /// Routes further requests for a bucket to this many replicas.
+    pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
+        if let Some(table) = self.table.load().as_ref() {
+            table.set_replicas(bucket, count);
+        }
+    }
+
     /// Handles a ring that a node has pushed to this client without a request.
     fn told_ring(&self, node: &str, body: &[u8]) {
         let reply = decode_body::<RingReply>(body).map_err(|error| error.to_string());

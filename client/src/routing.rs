@@ -68,7 +68,7 @@ const GRAY_FACTOR: u32 = 4;
 /// least this time. Smaller differences are noise.
 const GRAY_MIN: Duration = Duration::from_millis(10);
 /// Routing avoids a node whose round-trip time exceeds that of the nearest node by more than this.
-const FAR_MIN: Duration = Duration::from_millis(5);
+pub(crate) const FAR_MIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
 const MUCH_FASTER: u64 = 3;

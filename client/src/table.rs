@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use arc_swap::ArcSwap;
 use quorate_ring::{Member, NodeId, Ring, Token};
+use quorate_wire::GetReply;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -11,10 +13,7 @@ use crate::{
     routing::{Candidate, Health, Preference, is_good, pick},
 };
 
-/// The client routes requests to the first three replicas of a key, the default n. Further replicas are used
-/// only when these are down. If the bucket's n is lower, a node that is not a replica forwards the request.
-const ROUTED: u8 = 3;
-const REPLICAS: usize = ROUTED as usize;
+const REPLICAS: usize = GetReply::USUAL_REPLICAS as usize;
 
 /// The nodes that can serve a request.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +31,9 @@ pub(crate) struct Table {
     ring: Ring,
     site: String,
     links: BTreeMap<NodeId, Arc<Link>>,
+    /// The replica counts that reads have reported under this ring, by bucket. Other buckets are assumed to
+    /// have the usual number. If they have fewer, a node that is not a replica forwards the request.
+    replicas: ArcSwap<BTreeMap<String, u8>>,
 }
 
 impl Table {
@@ -50,8 +52,24 @@ impl Table {
         Self {
             epoch: ring.epoch().get(),
             links: links.collect(),
+            replicas: ArcSwap::default(),
             site: site.to_owned(),
             ring,
+        }
+    }
+
+    fn replicas_of(&self, bucket: &str) -> u8 {
+        let reported = self.replicas.load().get(bucket).copied();
+        reported.unwrap_or(GetReply::USUAL_REPLICAS)
+    }
+
+    /// Records how many replicas a bucket has in this site.
+    pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
+        if self.replicas_of(bucket) != count {
+            // If a concurrent call overwrites this entry, the next read restores it.
+            let mut all = BTreeMap::clone(&self.replicas.load());
+            all.insert(bucket.to_owned(), count);
+            self.replicas.store(Arc::new(all));
         }
     }
 
@@ -102,9 +120,10 @@ impl Table {
         match route {
             Route::Key(bucket, key) => {
                 let token = Token::of(self.ring.seed(), bucket, key);
-                let owners =
-                    self.ring
-                        .first_in(&self.site, self.ring.partitions().of(token), ROUTED);
+                let partition = self.ring.partitions().of(token);
+                let owners = self
+                    .ring
+                    .first_in(&self.site, partition, self.replicas_of(bucket));
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 known.add(replicas.filter(fresh), true, inputs.now);
                 if let Some(good) = known.good(preference, inputs.word) {

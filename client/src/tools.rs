@@ -197,6 +197,12 @@ pub const fn blind<Kind>(mut write: Write<Kind>) -> Write<Kind> {
     write
 }
 
+/// Keeps a session, or the read before a delete, from supplying a context. Unlike `context(None)`, this sets
+/// no condition on a strong key.
+pub const fn without_implicit_context<Kind>(write: Write<Kind>) -> Write<Kind> {
+    write.without_implicit_context()
+}
+
 /// Turns a put into a [restore request](Request::Restore).
 pub fn restore(mut put: Put, restore: Restore) -> Put {
     put.request.restore = Some(Box::new(restore));

@@ -59,6 +59,26 @@ fn written() -> Reaction {
 }
 
 #[tokio::test]
+async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
+    let asked = Arc::new(Mutex::new(BTreeSet::new()));
+    let record = asked.clone();
+    let react = handler(move |node, _| {
+        record.lock().unwrap().insert(node);
+        Reaction::Answer(Response::Got(quorate_wire::GetReply {
+            replicas: Some(5),
+            ..Default::default()
+        }))
+    });
+    let cluster = Cluster::start(5, react);
+    let client = cluster.client(LONG).await;
+    wait_until("all five nodes get reads", async || {
+        client.get("b", "k").send().await.unwrap();
+        asked.lock().unwrap().len() == 5
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn what_is_put_is_got() {
     let cluster = Cluster::start(3, storing());
     let client = cluster.client(LONG).await;

@@ -235,6 +235,38 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
 }
 
 #[test]
+fn a_failed_condition_on_a_strong_key_names_its_cause() {
+    let dev = Dev::shared_with("causes");
+    dev.ok(&words("bucket create causes-strong --mode strong"));
+    let says = |command: &[&str], cause: &str| {
+        wait_until(cause, || {
+            dev.run(command).json["error"].to_string().contains(cause)
+        });
+    };
+    dev.insist(&words("put causes-strong k v"));
+    says(
+        &words("put causes-strong k v --if-absent"),
+        "exists already,",
+    );
+    says(
+        &words("renew causes-strong k --ttl 1h --if-absent"),
+        "Omit the condition",
+    );
+    // Neither command has a context, which must not turn into a condition.
+    dev.insist(&words("renew causes-strong k --ttl 1h"));
+    dev.insist(&words("delete causes-strong k"));
+    let brief = dev.insist(&words("put causes-strong k v --ttl 1ms"));
+    wait_until("it expires", || {
+        dev.run(&words("get causes-strong k")).exit == 3
+    });
+    let context = brief["context"].as_str().unwrap();
+    says(
+        &["put", "causes-strong", "k", "w", "--if-match", context],
+        "expired",
+    );
+}
+
+#[test]
 fn buckets_are_made_changed_and_dropped() {
     let dev = Dev::shared();
     let make = [

@@ -125,8 +125,8 @@ export class Client {
    * Reads a key, and replaces its values by what `merge` makes of them. `merge` gets no value if the key
    * is missing, and several after concurrent writes. It is called again if another writer was faster.
    * Without the options `ttl` and `contentType`, it keeps the latest expiry, and the newest value's type.
-   * The expiry is the one that was read: in a bucket with siblings, a `renew` between the read and the
-   * write is lost. Give a `ttl` then, or use a strong bucket.
+   * A `renew` between the read and the write is preserved. With siblings, one that is still in progress, or
+   * across a partition, can be lost.
    */
   async update(
     bucket: string,

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, WriteBasis};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -21,8 +21,8 @@ use crate::{
 /// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
 /// latest expiry and the type of the newest. A new key gets the bucket's ttl.
 ///
-/// The expiry is the one that was read. Outside strong buckets, a renewal between the read and the write
-/// is therefore lost. For keys that are also renewed, set a [`ttl`](Self::ttl), or use a strong bucket.
+/// A renewal between the read and the write is preserved. In a bucket with siblings, the write must be able to
+/// see it: a renewal that is still in progress, or on the other side of a partition, can be lost.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
@@ -125,6 +125,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         if put.request.ttl_ms.is_some() || self.is_edit && newest.is_document() {
             return put;
         }
+        put.request.basis = Some(WriteBasis::CopiedExpiry);
         let latest = siblings.iter().try_fold(UNIX_EPOCH, |latest, sibling| {
             Some(latest.max(sibling.expires_at?))
         });

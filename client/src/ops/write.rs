@@ -7,8 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, GetReply, Request, Response, Sites, Update, Version, WriteReply,
-    WriteRequest,
+    Condition, ContentType, GetReply, Request, Response, Sites, Update, Version, WriteBasis,
+    WriteReply, WriteRequest,
 };
 use tokio::time::Instant;
 
@@ -241,11 +241,24 @@ impl<Kind> Write<Kind> {
 
     /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
     /// means that the read saw nothing. Where the last write wins, a write replaces the value whatever its
-    /// context. In a strong bucket, a context is a condition, and every read returns one; `None` sets no
-    /// condition. In both, use [`if_match`](Self::if_match), for which `None` requires a missing key.
+    /// context, so use [`if_match`](Self::if_match) there. In a strong bucket, a context is a condition, and
+    /// `None` requires a missing key. Nodes of release 0.3 do not check the latter.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
+        let context = context.into();
         self.is_contradictory |= self.request.condition == Condition::IfMatch;
-        self.request.context = context.into().map(|context| context.as_bytes().clone());
+        self.request.context = context.map(|context| context.as_bytes().clone());
+        self.request.basis = match context {
+            None => Some(WriteBasis::MissingKey),
+            Some(_) => self
+                .request
+                .basis
+                .filter(|basis| *basis != WriteBasis::MissingKey),
+        };
+        self.without_implicit_context()
+    }
+
+    /// Keeps a session, or the read before a delete, from supplying a context.
+    pub(crate) const fn without_implicit_context(mut self) -> Self {
         self.has_own_context = true;
         self.reads_first = false;
         self

@@ -1,14 +1,28 @@
 //! Nodes whose handshakes are slow, or never end.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use quorate_client::Client;
+use quorate_client::{Client, tools};
+use quorate_wire::{GetReply, Response};
 use tokio::{net::UdpSocket, time::sleep};
 
-use super::{LONG, storing, support::server::Cluster};
+use super::{
+    LONG, handler, storing,
+    support::{
+        server::{Cluster, Reaction},
+        wait_until,
+    },
+};
 
-/// Relays the packets of one client to `node`, so slowly that connecting takes more than a second.
-async fn slow_relay(node: SocketAddr) -> String {
+/// Relays the packets of one client to `node`, and delays them in each direction.
+async fn slow_relay(node: SocketAddr, delay_ms: Arc<AtomicU64>) -> String {
     let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let address = socket.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -22,8 +36,11 @@ async fn slow_relay(node: SocketAddr) -> String {
             let to = if from == node { client } else { node };
             let packet = buffer[..length].to_vec();
             let socket = socket.clone();
+            let delay = Duration::from_millis(delay_ms.load(Ordering::SeqCst));
             tokio::spawn(async move {
-                sleep(Duration::from_millis(300)).await;
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
                 socket.send_to(&packet, to).await
             });
         }
@@ -34,7 +51,7 @@ async fn slow_relay(node: SocketAddr) -> String {
 #[tokio::test]
 async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
     let mut cluster = Cluster::start(1, storing());
-    let relay = slow_relay(cluster.nodes[0].address).await;
+    let relay = slow_relay(cluster.nodes[0].address, Arc::new(300.into())).await;
     let builder = Client::builder(&cluster.profile).timeout(LONG).pin(relay);
     let client = builder.connect().await.unwrap();
     cluster.kill(0);
@@ -52,4 +69,27 @@ async fn errors_name_dns_or_the_network() {
         let error = builder.pin(address).connect().await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_node_whose_handshake_was_slow_is_used_once_it_is_fast() {
+    let is_used = Arc::new(AtomicBool::new(false));
+    let mark = is_used.clone();
+    let react = handler(move |node, _| {
+        mark.fetch_or(node == 0, Ordering::SeqCst);
+        Reaction::Answer(Response::Got(GetReply::default()))
+    });
+    let mut cluster = Cluster::start(3, react);
+    let delay_ms = Arc::new(AtomicU64::new(10));
+    cluster.profile.nodes = vec![slow_relay(cluster.nodes[0].address, delay_ms.clone()).await];
+    let client = cluster.client(LONG).await;
+    // Let the client connect to the other nodes, and finish its path MTU discovery.
+    tools::ring(&client).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    delay_ms.store(0, Ordering::SeqCst);
+    wait_until("the first node gets a read", async || {
+        client.get("b", "k").send().await.unwrap();
+        is_used.load(Ordering::SeqCst)
+    })
+    .await;
 }

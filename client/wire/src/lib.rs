@@ -85,7 +85,7 @@ pub use progress::{JobKind, JobProgress, NodeJob};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,
-    Watched, WriteGuard, WriteRequest,
+    Watched, WriteBasis, WriteGuard, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,

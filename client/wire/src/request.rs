@@ -219,9 +219,23 @@ pub struct WriteRequest {
     /// Required in a [`Request::Restore`], and rejected in a put or a delete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<crate::Restore>>,
+    /// How the write depends on an earlier read of the key. Since protocol 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub basis: Option<WriteBasis>,
     /// What the sender assumed about the bucket when it planned the write. Since protocol 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<WriteGuard>,
+}
+
+/// What a write has taken from an earlier read, besides a context.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WriteBasis {
+    /// The read found no key. In a strong bucket, the key must still have no value, unless the write has
+    /// another condition.
+    MissingKey,
+    /// The expiry of this put is the one that was read. A renewal since then takes precedence.
+    CopiedExpiry,
 }
 
 /// An assumption about the bucket of a write. If it no longer holds, the write fails with `unknown_bucket`.
@@ -244,6 +258,7 @@ impl Request {
         let mut request = self.clone();
         if let Self::Put(write) | Self::Delete(write) = &mut request {
             write.guard = None;
+            write.basis = None;
         } else if let Self::Get(get) = &mut request {
             get.all_conflicts = false;
         }

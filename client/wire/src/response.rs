@@ -73,6 +73,10 @@ pub struct GetReply {
     /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
+    /// For routing: the bucket's number of replicas in the responding node's site, if that exceeds
+    /// [`USUAL_REPLICAS`](Self::USUAL_REPLICAS).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
     /// In strong buckets: the key's version, which rises by one with each write. 0 if never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
@@ -83,6 +87,11 @@ pub struct GetReply {
     /// Only within a node, of a read for a feed: names the state that was read.
     #[serde(skip)]
     pub digest: Option<u64>,
+}
+
+impl GetReply {
+    /// The number of replicas that clients assume for routing, unless a response reports more.
+    pub const USUAL_REPLICAS: u8 = 3;
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

@@ -41,3 +41,15 @@ fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
     assert_eq!(*put.for_protocol(2), put);
     assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
 }
+
+#[test]
+fn a_basis_is_not_sent_in_protocol_1() {
+    let write = WriteRequest {
+        basis: Some(quorate_wire::WriteBasis::MissingKey),
+        ..WriteRequest::default()
+    };
+    let bytes = rmp_serde::to_vec_named(&write).unwrap();
+    assert!(bytes.ends_with(b"\xa5basis\xabmissing_key"));
+    let put = Request::Put(write);
+    assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
+}

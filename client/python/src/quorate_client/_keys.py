@@ -201,8 +201,8 @@ def update(
     update could apply the change twice.
 
     The value keeps its expiry and its content type, unless `ttl` or `content_type` is given. Of siblings, it
-    takes the latest expiry, and the type of the newest. The expiry is the one that was read: in a bucket with
-    siblings, a `renew` between the read and the write is lost. Give a `ttl` then, or use a strong bucket.
+    takes the latest expiry, and the type of the newest. A `renew` between the read and the write is
+    preserved. With siblings, one that is still in progress, or across a partition, can be lost.
     """
 
     def write(got: Got, value: Data, condition: Json, timer: Timer) -> Steps[Written]:
@@ -460,6 +460,7 @@ def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:
 
 
 def _keep_expiry(put: Request, got: Got) -> None:
+    put.headers["X-Quorate-Keep-Ttl"] = "true"
     ends = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
     if len(ends) < len(got.siblings):
         put.query["ttl"] = duration(0)

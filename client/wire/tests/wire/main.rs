@@ -325,6 +325,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 asked: 3,
                 answered: 2,
                 fallbacks: 0,
+                replicas: None,
                 version: None,
                 share: None,
                 digest: None,

@@ -51,6 +51,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                     update: [Update::Set, Update::Increment, Update::Append][update],
                     if_version,
                     timeout_ms,
+                    basis: None,
                     guard: None,
                 }
             },
@@ -87,6 +88,7 @@ fn any_got() -> impl Strategy<Value = GetReply> {
                 asked,
                 answered,
                 fallbacks,
+                replicas: None,
                 version,
                 share: None,
                 digest: None,

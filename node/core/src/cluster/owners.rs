@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
-use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Sites};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Sites};
 
 use super::{Cluster, buckets::Bucket};
 use crate::{
@@ -309,6 +309,15 @@ impl Cluster {
                 .any(|site| site.nodes.contains(&node))
         };
         owns(&self.ring) || self.second_ring(record_key).is_some_and(owns)
+    }
+
+    /// Returns a bucket's number of replicas in this site, if it is more than clients assume.
+    pub(crate) fn replicas_to_report(&self, bucket: BucketId) -> Option<u8> {
+        let placement = self.catalogue.placement(bucket)?;
+        let mut counts = self.ring.counts(placement);
+        counts
+            .find(|(site, count)| *count > GetReply::USUAL_REPLICAS && *site == self.site())
+            .map(|(_, count)| count)
     }
 
     /// True if the bucket has replicas in this node's site, in the old or the new ring.

@@ -54,6 +54,9 @@ pub const RESTORE: Gate = Gate::v2("restoring a backup");
 /// The guard in a forwarded write, and a load's confirmation that outlasts a change of its owner.
 pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on all nodes");
 
+/// The basis of a forwarded write.
+pub const WRITE_BASIS: Gate = Gate::v2("preserving a renewal during an update");
+
 /// A data directory with the storage engine `rocksdb`.
 pub const ROCKSDB: Gate = Gate::v2("the RocksDB storage engine");
 

@@ -172,6 +172,7 @@ impl Replica {
         let minter = &mut self.minter;
         match intent.effect {
             Effect::AddSibling => siblings::put(local, minter, write, admission),
+            Effect::UpdateSiblings => siblings::renewal::update(local, minter, write, admission),
             Effect::Renew => siblings::renewal::renew(local, minter, write, admission),
             Effect::AddMember => set::add(local, minter, write, admission),
             Effect::Overwrite => lww::put(local, minter, write, admission),

@@ -184,7 +184,11 @@ impl Intent {
         } else {
             matches!(
                 self.effect,
-                Effect::AddSibling | Effect::AddMember | Effect::Overwrite | Effect::Increment(_)
+                Effect::AddSibling
+                    | Effect::UpdateSiblings
+                    | Effect::AddMember
+                    | Effect::Overwrite
+                    | Effect::Increment(_)
             )
         };
         if adds_data && self.write.value.is_some() {

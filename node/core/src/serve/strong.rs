@@ -144,6 +144,7 @@ pub(crate) fn to_get_reply(
         asked: count(asked),
         answered: count(answered),
         fallbacks: 0,
+        replicas: cx.cluster.replicas_to_report(key.bucket),
         version: Some(number),
         share: None,
         digest: None,

@@ -319,6 +319,30 @@ fn a_write_on_a_damaged_record_goes_to_another_replica() {
 }
 
 #[test]
+fn a_read_reports_only_an_unusual_number_of_replicas() {
+    for (n, reported) in [(3, None), (5, Some(5))] {
+        let mut fixture = Fixture::new(3);
+        let options = BucketOptions {
+            n: Some(n),
+            ..BucketOptions::default()
+        };
+        let catalogue = &mut fixture.node.shared.cluster.catalogue;
+        catalogue
+            .create(node(2), "wide", &options, &ring_for(n))
+            .unwrap();
+        let get = fixture.ask(Request::Get(GetRequest {
+            bucket: "wide".to_owned(),
+            key: "k".into(),
+            r: Some(1),
+            timeout_ms: 1_000,
+            ..Default::default()
+        }));
+        agree_on_gets(&mut fixture);
+        assert_eq!(fixture.got(get).replicas, reported);
+    }
+}
+
+#[test]
 fn a_read_asks_as_many_replicas_as_it_needs() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);

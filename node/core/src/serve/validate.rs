@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteGuard,
-    WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteBasis,
+    WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -135,6 +135,7 @@ pub(crate) fn validate(
     let guard = request.guard;
     cx.cluster.catalogue.check_guard(&bucket, guard)?;
     request.guard = guard.filter(|_| gate::LOAD_TICKETS.is_open(cx.cluster.version()));
+    resolve_basis(cx, &bucket, request);
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -152,7 +153,10 @@ pub(crate) fn validate(
             return Err(invalid("a ttl renewal cannot have a value"));
         }
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
-            return Err(invalid("a key without a value cannot be renewed"));
+            return Err(invalid(
+                "a renewal needs an existing value, so it cannot require that the key is absent; \
+                 nothing was applied. Omit the condition",
+            ));
         }
         // A forgotten ttl must not make a session last for ever.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
@@ -198,6 +202,22 @@ pub(crate) fn validate(
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
+    }
+}
+
+/// Turns the basis of a write into a condition where it implies one, and removes it if older nodes would
+/// reject it.
+fn resolve_basis(cx: &Cx<'_>, bucket: &Bucket, request: &mut WriteRequest) {
+    if request.basis == Some(WriteBasis::MissingKey)
+        && matches!(bucket.rules().protocol, Protocol::Consensus)
+        && request.condition == Condition::None
+        && request.if_version.is_none()
+        && request.restore.is_none()
+    {
+        request.condition = Condition::IfAbsent;
+    }
+    if !gate::WRITE_BASIS.is_open(cx.cluster.version()) {
+        request.basis = None;
     }
 }
 

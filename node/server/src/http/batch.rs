@@ -197,6 +197,7 @@ impl BatchOperation {
             content_type: self.content_type.as_deref(),
             by: self.by,
             ttl: self.ttl.as_deref(),
+            keeps_ttl: false,
             precondition: Precondition {
                 context: self.context.as_deref(),
                 if_match: self.if_match.as_deref(),

@@ -13,6 +13,8 @@ pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
+/// Says that the `ttl` of a put was copied from a read. Older nodes ignore a header, but reject a parameter.
+pub(super) const KEEP_TTL: HeaderName = HeaderName::from_static("x-quorate-keep-ttl");
 /// Says that a write has had several attempts, so that a library retires its writer.
 pub(super) const RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
 /// The cluster's time in Unix milliseconds, with which libraries date their writes.

@@ -152,6 +152,10 @@ fn add_key_operations(api: &mut Api) {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
             write.json["requestBody"] =
                 json!({ "content": { "application/octet-stream": bytes, "*/*": bytes } });
+            write.header(
+                "X-Quorate-Keep-Ttl",
+                "`true` in a put: a later renewal overrides `ttl`",
+            );
         }
     }
     let result = json!({

@@ -17,7 +17,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use super::{
     body::{detect_disconnect, receive},
     headers::{
-        ACCEPT_PATCH, CONTEXT, MERGE_PATCH, OP_ID, RESENT, parse_etag, set, set_context,
+        ACCEPT_PATCH, CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, RESENT, parse_etag, set, set_context,
         set_sibling_count, set_version,
     },
     refusal::HttpError,
@@ -92,6 +92,15 @@ pub(super) async fn handle_write(
         content_type: None,
         by: query.by,
         ttl: query.ttl.as_deref(),
+        keeps_ttl: match header_text(headers, &KEEP_TTL)? {
+            None => false,
+            Some("true") => true,
+            Some(_) => {
+                return Err(HttpError::bad(
+                    "X-Quorate-Keep-Ttl must be true, or omitted",
+                ));
+            }
+        },
         precondition: parse_precondition(headers, query.if_version)?,
         blind: query.blind,
         op_id: header_text(headers, &OP_ID)?,

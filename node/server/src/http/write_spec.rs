@@ -9,7 +9,7 @@ use quorate_client::{Context, OpId, tools};
 use quorate_core::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, Update,
-    WriteGuard, WriteRequest,
+    WriteBasis, WriteGuard, WriteRequest,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -140,6 +140,8 @@ pub(super) struct WriteSpec<'a> {
     pub(super) content_type: Option<&'a str>,
     pub(super) by: Option<i64>,
     pub(super) ttl: Option<&'a str>,
+    /// True if `ttl` was copied from a read, so that a later renewal takes precedence.
+    pub(super) keeps_ttl: bool,
     pub(super) precondition: Precondition<'a>,
     pub(super) blind: bool,
     /// Without one, the node makes the operation id.
@@ -209,6 +211,7 @@ impl WriteSpec<'_> {
             sites: self.sites,
             sloppy: self.sloppy,
             timeout_ms: self.timeout_ms,
+            basis: self.keeps_ttl.then_some(WriteBasis::CopiedExpiry),
             guard,
             ..WriteRequest::default()
         };
@@ -241,6 +244,10 @@ impl WriteSpec<'_> {
             ("by", self.by.is_some() && operand != Operand::Amount),
             ("blind", self.blind && operand != Operand::Tombstone),
             ("ttl", self.ttl.is_some() && operand == Operand::Tombstone),
+            (
+                "X-Quorate-Keep-Ttl",
+                self.keeps_ttl && self.kind != WriteKind::Put,
+            ),
         ];
         unused::refuse_inputs(subject, &inputs)?;
         if !self.precondition.is_missing() {

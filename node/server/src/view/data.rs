@@ -411,6 +411,7 @@ mod tests {
             asked: 3,
             answered: 2,
             fallbacks: 0,
+            replicas: None,
             version: None,
             share: None,
             digest: None,

@@ -163,6 +163,23 @@ fn newest(text: &str, bytes_max: usize) -> String {
     kept.join("\n")
 }
 
+/// Parses the argument of `--context`. Returns `None` for `last` if the last answer about the key
+/// had no context.
+pub(super) fn context(
+    text: &str,
+    client: &Client,
+    bucket: &str,
+    key: &Name,
+) -> Result<Option<Context>, Failure> {
+    if text == "last" {
+        return last(client, bucket, key);
+    }
+    let context = Context::from_text(text);
+    context
+        .map(Some)
+        .map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

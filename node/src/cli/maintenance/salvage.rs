@@ -6,7 +6,7 @@
 //! values. Its record leaves the quarantine only after all values to restore have been acknowledged.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ffi::OsString,
     time::{Duration, UNIX_EPOCH},
 };
@@ -420,10 +420,8 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
         .admin()
         .explain_item(bucket(row), &row.key, &row.sort)
         .await?;
-    let mut held = BTreeSet::new();
     let mut clock = BTreeMap::new();
     for replica in &explained.replicas {
-        held.extend(replica.versions.iter().map(|version| version.dot.as_str()));
         for (actor, n) in &replica.clock {
             let known: &mut u64 = clock.entry(actor.as_str()).or_default();
             *known = (*known).max(*n);
@@ -437,7 +435,8 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     let mode = client.admin().bucket(bucket(row)).await?.mode;
     let is_recounted = !clock.is_empty() && mode == Mode::Counter;
     let state = |version: &Version| {
-        if held.contains(version.dot.as_str()) {
+        let mut held = replicas.iter().flat_map(|replica| &replica.versions);
+        if held.any(|held| is_same_version(mode, held, version)) {
             return VersionFate::Held;
         }
         if mode == Mode::Document && !clock.is_empty() {
@@ -456,6 +455,16 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
         }
     };
     Ok(row.versions.iter().map(state).collect())
+}
+
+/// True if both versions come from the same write. The dot of a strong key names a Paxos ballot, and changes
+/// whenever the replicas agree on the same value again.
+fn is_same_version(mode: Mode, one: &Version, other: &Version) -> bool {
+    // The tombstone of an expired value keeps that value's operation id.
+    let is_same_write = one.op_id == other.op_id
+        && one.written_at_ms == other.written_at_ms
+        && one.tombstone == other.tombstone;
+    one.dot == other.dot || mode == Mode::Strong && is_same_write
 }
 
 /// Returns the name of a record's bucket; empty if the bucket was dropped.
@@ -559,5 +568,29 @@ impl SalvageResult {
             lines.push(format!("not restored: {refused}"));
         }
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_strong_value_is_the_same_under_a_new_ballot_until_it_is_replaced_or_expires() {
+        let version = |dot: &str, op_id: &'static str, tombstone| Version {
+            dot: dot.to_owned(),
+            op_id: op_id.into(),
+            tombstone,
+            ..Version::default()
+        };
+        let old = version("a:1", "put", false);
+        for (mode, held, expected) in [
+            (Mode::Strong, version("b:1", "put", false), true),
+            (Mode::Strong, version("b:1", "next", false), false),
+            (Mode::Strong, version("b:1", "put", true), false),
+            (Mode::Document, version("b:1", "put", false), false),
+        ] {
+            assert_eq!(is_same_version(mode, &held, &old), expected, "{held:?}");
+        }
     }
 }

@@ -201,7 +201,10 @@ fn put(bucket: &Bucket, verb: &str, terms: &Terms) -> Put {
 }
 
 fn options<Kind>(write: Write<Kind>, terms: &Terms) -> Write<Kind> {
-    let context = |value: &Value| value.as_str().map(|text| Context::from_text(text).unwrap());
+    let context = |value: &Value| {
+        let text = value.as_str().filter(|text| !text.is_empty());
+        text.map(|text| Context::from_text(text).unwrap())
+    };
     terms
         .options
         .iter()

@@ -55,7 +55,9 @@ impl Effect {
     /// Returns what this write demands of its coordinator.
     pub(crate) const fn rules(self) -> WriteRules {
         match self {
-            Self::AddSibling | Self::AddMember | Self::DeleteCounter => WriteRules::PUT,
+            Self::AddSibling | Self::UpdateSiblings | Self::AddMember | Self::DeleteCounter => {
+                WriteRules::PUT
+            }
             Self::Renew => siblings::renewal::RENEW,
             Self::Overwrite => lww::OVERWRITE,
             Self::Increment(_) => counter::INCREMENT,

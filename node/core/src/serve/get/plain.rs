@@ -641,6 +641,7 @@ impl ReadOp {
             asked: u8::try_from(self.calls.asked().count()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.quorum_answer_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_answer_count()).unwrap_or(u8::MAX),
+            replicas: cx.cluster.replicas_to_report(self.record_key.bucket),
             ..reply
         })
     }

@@ -33,7 +33,7 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRefusal, Round,
-                apply::{Anchor, OpAnswer, StrongCommand, ballot_hashes},
+                apply::{Anchor, Condition, OpAnswer, StrongCommand, ballot_hashes},
             },
         },
     },
@@ -453,7 +453,7 @@ impl ProposeOp {
                 // The key has recorded the refusal of such a command, and gives it to every other attempt.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
-                    ..refusal_error(why, &shown)
+                    ..refusal_error(why, command.condition, &shown)
                 });
             }
             OpAnswer::OpIdReused => {
@@ -679,15 +679,22 @@ impl ProposeOp {
     }
 }
 
-fn refusal_error(why: OpRefusal, key: &str) -> ErrorBody {
+fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
     let (code, message) = match why {
-        OpRefusal::Condition => (
-            ErrorCode::Conflict,
-            format!(
-                "the condition does not hold for key {key}: it exists already or has changed, and \
-                 nothing was applied; read it again"
-            ),
-        ),
+        OpRefusal::Condition => {
+            let cause = match condition {
+                Condition::Absent => "it exists already",
+                Condition::New => "it has been written since it was read",
+                Condition::Version(_) | Condition::None => {
+                    "it has changed, expired or been deleted"
+                }
+            };
+            let message = format!(
+                "the condition does not hold for key {key}: {cause}, and nothing was applied; \
+                 read it again"
+            );
+            (ErrorCode::Conflict, message)
+        }
         OpRefusal::NoNumber => (
             ErrorCode::Conflict,
             format!("the value of key {key} is not an integer; nothing was applied"),

@@ -24,7 +24,7 @@ pub(crate) mod write;
 use std::{mem, sync::Arc};
 
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteBasis, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
@@ -130,7 +130,8 @@ fn effect_within(
                 (true, true) => EditKind::BlindPut,
             };
             // A put with a context changes only what differs, so it must not undo a concurrent renewal.
-            (kind, has_ttl || is_unread || request.blind, false)
+            let has_new_ttl = has_ttl && request.basis != Some(WriteBasis::CopiedExpiry);
+            (kind, has_new_ttl || is_unread || request.blind, false)
         }
         (Update::Patch, Some(value)) => {
             let removes = has_null(&json::parse(value)?);

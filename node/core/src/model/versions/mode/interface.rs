@@ -93,6 +93,8 @@ pub(crate) enum TtlStart {
 pub(crate) enum Effect {
     /// Adds a value or a tombstone, in place of the siblings that the context covers.
     AddSibling,
+    /// Like `AddSibling`, but the value inherits a renewal of those that it replaces.
+    UpdateSiblings,
     /// Gives the key's value the write's expiry, and adds no version.
     Renew,
     /// Makes an item a member of its set.

@@ -10,7 +10,7 @@ pub(crate) mod renewal;
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteBasis, WriteRequest};
 
 use super::interface::{
     BucketRules, Effect, Protocol, RecordRules, Retries, TtlStart, unsupported_update,
@@ -52,6 +52,9 @@ pub(crate) struct ExpiredLimits {
 )]
 fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
     match request.update {
+        Update::Set if request.basis == Some(WriteBasis::CopiedExpiry) => {
+            Ok(Effect::UpdateSiblings)
+        }
         Update::Set => Ok(Effect::AddSibling),
         Update::Add => Ok(Effect::AddMember),
         Update::Renew => Ok(Effect::Renew),

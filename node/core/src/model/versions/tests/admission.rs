@@ -164,3 +164,25 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
         }
     }
 }
+
+#[test]
+fn an_update_inherits_a_renewal_only_from_a_replica_that_is_not_behind_its_read() {
+    let apply = |apply: Apply, local: &VersionSet, read: &VersionSet, id: u8, end_ms| {
+        let mut next = intent(id.into(), Some("tea"), false, 100);
+        next.write.context = read.context_at(next.write.now_ms);
+        next.write.expires_at_ms = Some(end_ms);
+        let result = apply(Some(local), &mut minter(id), next.write, &next.admission);
+        let Ok(Coordinated::Minted { version_set, .. }) = result else {
+            panic!("{result:?}");
+        };
+        version_set
+    };
+    let [early, late] = [10, 20].map(|ms| write(1, None).now_ms + ms);
+    let milk = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let once = apply(siblings::renewal::renew, &milk, &milk, 2, early);
+    let twice = apply(siblings::renewal::renew, &once, &once, 3, late);
+    for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {
+        let updated = apply(siblings::renewal::update, local, read, 4, copied);
+        assert_eq!(updated.expires_at_ms(), Some(late));
+    }
+}

@@ -58,6 +58,29 @@ pub(crate) fn renew(
     Ok(coordinated)
 }
 
+/// Applies a put whose expiry was copied from a read. If a value that it replaces has been renewed, the put
+/// takes the latest current expiry of those values instead.
+pub(crate) fn update(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    mut write: VersionWrite,
+    admission: &Admission,
+) -> Result<Coordinated, Refusal> {
+    let read = &write.context.vector;
+    // A replica that is behind the read may have an older expiry than the writer.
+    if let Some(local) = local.filter(|local| local.vector.dominates(read))
+        && write.value.is_some()
+    {
+        let replaced = || local.live_values(0).filter(|(dot, _)| read.covers(*dot));
+        if replaced().any(|(_, value)| value.renewed_at_ms > 0)
+            && let Some((_, latest)) = replaced().max_by_key(|(_, value)| value.end_ms())
+        {
+            write.expires_at_ms = latest.expires_at_ms;
+        }
+    }
+    super::put(local, minter, write, admission)
+}
+
 impl Sibling {
     /// When the value expires, in unix milliseconds; `u64::MAX` if it never does.
     pub(in crate::model::versions) fn end_ms(&self) -> u64 {

@@ -1,0 +1,221 @@
+//! What the writing commands share: their options, and how a write is sent and reported.
+
+use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, tools};
+use quorate_server::view::data::WriteView;
+use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
+use serde_json::json;
+
+use super::{
+    last_context::{self, LastAnswer, context},
+    lines::{context_line, merged_document, value_lines, written_lines},
+};
+use crate::cli::{
+    failure::Failure,
+    terminal::{output::Out, quoting::show_name},
+};
+
+/// The options of all writes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct WriteOptions {
+    /// The causal context from an earlier response. The write replaces exactly the versions in that
+    /// response. Use `last` for the context of your last read or write of this key.
+    #[arg(long)]
+    context: Option<String>,
+    /// Write quorum: the number of distinct nodes that must have the write on disk. Defaults to the
+    /// bucket's w.
+    #[arg(long)]
+    w: Option<u8>,
+    /// How many of the --w nodes must be primary replicas rather than fallback nodes.
+    #[arg(long)]
+    pw: Option<u8>,
+    /// Number of sites that must each reach the quorum, or `all`. Defaults to the local site only.
+    #[arg(long)]
+    sites: Option<Sites>,
+    /// Whether to use a sloppy quorum, in which fallback nodes stand in for unavailable primary
+    /// replicas.
+    #[arg(long)]
+    sloppy: Option<bool>,
+    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
+    /// applied only once.
+    #[arg(long)]
+    pub(super) op_id: Option<OpId>,
+    /// Write only if the key's current versions are exactly those in this context. Except in strong
+    /// buckets, concurrent writers can both pass the check.
+    #[arg(long, conflicts_with_all = ["context", "if_absent", "if_version"])]
+    if_match: Option<String>,
+    /// Write only if the key has no value. Except in strong buckets, concurrent writers can both
+    /// pass the check.
+    #[arg(long, conflicts_with_all = ["context", "if_version"])]
+    if_absent: bool,
+    /// Write only if the key has this version; 0 means that the key does not exist. Only in strong buckets.
+    #[arg(long, value_name = "VERSION", conflicts_with = "context")]
+    if_version: Option<u64>,
+    /// Also print the causal context, for use with --context or --if-match. JSON output always
+    /// includes it.
+    #[arg(long)]
+    pub(super) show_context: bool,
+}
+
+impl WriteOptions {
+    /// Applies these command-line options to a put or a delete, and returns it together with the
+    /// causal context from `--context`. The callback `context` parses a context's text.
+    pub(super) fn apply<Kind>(
+        &self,
+        mut write: Write<Kind>,
+        context: impl Fn(&str) -> Result<Option<Context>, Failure>,
+    ) -> Result<(Write<Kind>, Option<Context>), Failure> {
+        let seen = self.context.as_deref().map(&context).transpose()?.flatten();
+        if self.context.is_some() {
+            write = write.context(&seen);
+        }
+        if let Some(text) = &self.if_match {
+            write = write.if_match(&context(text)?);
+        }
+        if self.if_absent {
+            write = write.if_absent();
+        }
+        if let Some(version) = self.if_version {
+            write = write.if_version(version);
+        }
+        if let Some(w) = self.w {
+            write = write.w(w);
+        }
+        if let Some(sites) = self.sites {
+            write = write.sites(sites);
+        }
+        if let Some(pw) = self.pw {
+            write = write.pw(pw);
+        }
+        if let Some(sloppy) = self.sloppy {
+            write = write.sloppy(sloppy);
+        }
+        Ok((write, seen))
+    }
+
+    /// Sends a put or a delete, remembers its context, and prints the answer.
+    pub(super) async fn send<Kind>(
+        &self,
+        client: &Client,
+        bucket: &str,
+        key: &Name,
+        write: Write<Kind>,
+        seen: Option<Context>,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
+        let written = send(
+            write.sort(&key.sort),
+            self.op_id,
+            &context.unwrap_or_default(),
+        )
+        .await?;
+        last_context::remember(client, bucket, key, &seen_by_writer(&written));
+        out.answer(WriteView::new(bucket, key, &written), || {
+            let mut lines = written_lines(bucket, key, &written);
+            lines.extend(value_lines(merged_document(&written).into_iter()));
+            lines.extend(self.show_context.then(|| context_line(&written.context)));
+            lines
+        })
+    }
+
+    /// Deletes a key or item. Unless it is `blind` or has a context, the delete reads first.
+    pub(super) async fn delete(
+        &self,
+        client: &Client,
+        bucket: &str,
+        key: &Name,
+        blind: bool,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let info = if blind {
+            Some(client.admin().bucket(bucket).await?)
+        } else {
+            None
+        };
+        let planned = info.as_ref().map(|info| tools::planned_for(client, info));
+        let client = planned.as_ref().unwrap_or(client);
+        // This command reads the key itself, so that an error can name the context.
+        let delete = tools::without_implicit_context(client.delete(bucket, &key.key));
+        let (mut delete, mut seen) = self.apply(delete, |text| {
+            let context = context(text, client, bucket, key)?;
+            // Fail if `--context last` finds no context. The delete would otherwise read the key
+            // itself, and remove versions that the user has never seen.
+            context.map(Some).ok_or_else(|| {
+                let key = show_name(key);
+                let message = format!(
+                    "your last request for key {key} found no value, so there is nothing to \
+                     delete; read the key again first"
+                );
+                Failure::new(ErrorCode::NotFound, message)
+            })
+        })?;
+        let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
+        // Only with this mark does the node read a document. Some other modes refuse the mark.
+        if info.is_some_and(|info| info.mode == Mode::Document) {
+            delete = delete.blind();
+        }
+        if !told && !blind {
+            let mut get = client.get(bucket, &key.key).sort(&key.sort);
+            if let Some(sites) = self.sites {
+                get = get.sites(sites);
+            }
+            let read = get.send().await.map_err(tools::before_delete)?;
+            let is_strong = read.version.is_some();
+            if !is_strong && self.op_id.is_some() {
+                let message = "a delete with --op-id needs a context, because a retry could \
+                    otherwise delete a newer value; this attempt was not applied. Add the \
+                    --context of the first attempt";
+                return Err(Failure::new(ErrorCode::InvalidArgument, message));
+            }
+            if let Some(context) = read.context.filter(|_| !is_strong) {
+                delete = delete.context(&context);
+                seen = Some(context);
+            }
+        }
+        self.send(client, bucket, key, delete, seen, out).await
+    }
+}
+
+/// Sends a write, with the operation id that the user has named, if any. `again` are the options that a
+/// repeat needs besides that id.
+pub(super) async fn send<Kind>(
+    mut write: Write<Kind>,
+    op_id: Option<OpId>,
+    again: &str,
+) -> Result<WriteReply, Failure> {
+    if let Some(id) = op_id {
+        write = write.op_id(id);
+    }
+    tools::write(write)
+        .await
+        .map_err(|error| write_failure(error, again))
+}
+
+/// Converts the error of a write. If the write may have been applied, the message shows how to repeat
+/// it as the same operation. The message spells out the context, because `--context last` may mean
+/// another context by then.
+fn write_failure(error: Error, again: &str) -> Failure {
+    let retry = error.retry();
+    let mut failure = Failure::from(error);
+    if let Retry::SameOperation(id) = retry {
+        failure.details["op_id"] = json!(id.to_string());
+        let message = &mut failure.message;
+        *message = format!(
+            "{message}. To be sure, retry with --op-id {id}{again} so that the write is \
+             applied only once"
+        );
+    }
+    failure
+}
+
+/// Returns what to remember for `--context last` after a write. If the answer lists siblings of
+/// other writers, its context must not be reused: it covers values that the user has not seen.
+fn seen_by_writer(written: &WriteReply) -> LastAnswer {
+    let ours = |version: &Version| version.op_id == written.op_id;
+    let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();
+    if is_shown && written.unread_context.is_none() {
+        LastAnswer::All(Context::from_bytes(written.context.clone()))
+    } else {
+        LastAnswer::Part
+    }
+}
