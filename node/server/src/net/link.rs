@@ -44,6 +44,7 @@ use crate::{
     access::user::{BadCredential, User},
     memory::pool::BytePool,
     observe::metrics::Metrics,
+    os::clock::sleep_about,
 };
 
 /// The size of the send queue for control messages, which are small and few.
@@ -178,7 +179,7 @@ impl Link {
     /// Waits until nothing was sent for a while, and the peer has acknowledged everything.
     async fn until_idle(&self) {
         loop {
-            sleep(IDLE_INTERVAL).await;
+            sleep_about(IDLE_INTERVAL).await;
             let is_empty = |send_queue: &&SendQueue| send_queue.pool.used() == 0;
             if !self.is_used.swap(false, Ordering::Relaxed)
                 && self.send_queues().iter().all(is_empty)
