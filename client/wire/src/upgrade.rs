@@ -1,6 +1,6 @@
 //! The progress of a rolling upgrade, derived from the status of the nodes.
 
-use quorate_ring::ClusterVersion;
+use quorate_ring::{ClusterVersion, RingEpoch};
 
 use crate::{
     error::{ErrorBody, ErrorCode},
@@ -19,6 +19,8 @@ words! {
         Interrupted = "interrupted",
         /// The cluster uses the formats of this release.
         Finalized = "finalized",
+        /// The responding node is a founder that has not learned the cluster version from the others yet.
+        Unknown = "unknown",
     }
 }
 
@@ -42,6 +44,8 @@ impl ClusterStatus {
         let is_prepared = |node: &NodeStatus| node.directory_version > Some(self.cluster_version);
         if self.cluster_version >= ClusterVersion::NEWEST {
             UpgradeState::Finalized
+        } else if self.epoch == RingEpoch::FIRST.get() {
+            UpgradeState::Unknown
         } else if self.nodes.iter().any(is_prepared) {
             UpgradeState::Interrupted
         } else if self.upgrade_blockers().next().is_some() {

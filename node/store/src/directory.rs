@@ -280,14 +280,18 @@ impl EngineKind {
 /// The name of a quarantined engine, without its number.
 const QUARANTINED: &str = "engine.refused-";
 
+/// True if `path` is an `engine.refused-N`.
+pub(super) fn is_quarantined(path: &Path) -> bool {
+    path.file_name()
+        .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED))
+        .is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
 /// Deletes every `engine.refused-N` in `dir`.
 pub(super) fn delete_quarantined(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        let number = path
-            .file_name()
-            .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED));
-        if number.is_some_and(|number| number.parse::<u32>().is_ok()) {
+        if is_quarantined(&path) {
             tracing::warn!(path = %path.display(), "deleting a corrupt store to make room for the rebuild");
             fs::remove_dir_all(path)?;
         }

@@ -80,6 +80,12 @@ impl DiskEngine {
         corruption_report(dir).exists()
     }
 
+    /// Returns whether `dir` contains a store that was set aside.
+    pub fn has_set_aside(dir: &Path) -> bool {
+        let mut entries = dir.read_dir().into_iter().flatten().flatten();
+        entries.any(|entry| crate::directory::is_quarantined(&entry.path()))
+    }
+
     /// Deletes the stores that were set aside in `dir`, with any data that only they hold.
     pub fn delete_set_aside(dir: &Path) -> io::Result<()> {
         crate::directory::delete_quarantined(dir)

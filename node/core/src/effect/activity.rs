@@ -228,8 +228,13 @@ impl Activity {
     }
 
     /// Records the answer to a call.
-    pub(crate) fn on_answer(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
-        let now = self.now.mono;
+    pub(crate) fn on_answer(
+        &mut self,
+        now: Instant,
+        operation: OpHandle,
+        node: NodeId,
+        kind: CallKind,
+    ) {
         self.for_each_timeline(operation, |timeline| timeline.answer(node, kind, now));
     }
 

@@ -6,19 +6,20 @@ use quorate_ring::NodeId;
 use quorate_wire::CompactionStatus;
 
 use crate::{
-    effect::outbox::Continuation,
+    effect::{activity::timeline::CallKind, outbox::Continuation},
     maintain::{
         handoff,
         lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_the_store},
     },
     message::{
-        Class, Message, RpcId,
+        Class, Message, RpcId, Verdict,
         anti_entropy::TreeMessage,
         gc::GcMessage,
         maintenance::{AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage},
         ring::RingMessage,
     },
     node::{parts::Parts, view::View},
+    replica::OpHandle,
     runtime::context::{Cx, Shared},
     serve::{
         admin::maintenance::share,
@@ -94,16 +95,7 @@ impl Parts {
                 gc_epoch,
                 ..
             } => peers::merge_from_peer(cx, from, id, &key, record, gc_epoch),
-            Message::Replicated { id, ref verdict } => {
-                // The answer may belong to a read repair. Those are tracked apart from
-                // `operations`, so check them first.
-                if !shared
-                    .repairs
-                    .on_verdict(&mut shared.out, from, id, verdict)
-                {
-                    operations.deliver_reply(&mut shared.cx(), from, id, message);
-                }
-            }
+            Message::Replicated { id, verdict } => self.route_verdict(shared, from, id, verdict),
             Message::BaseMissing { id, key } => peers::on_missing_base(cx, from, id, &key),
             Message::Fetch { id, request, .. } => peers::on_fetch(cx, from, id, &request),
             Message::FindAbsent { id, request, .. } => {
@@ -157,6 +149,19 @@ impl Parts {
             Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms, .. } => cx.record_peer_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
+        }
+    }
+
+    /// Routes a replica's verdict to its read repair, which is not an operation, or else to its write.
+    fn route_verdict(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, verdict: Verdict) {
+        let cx = &mut shared.cx();
+        if cx.repairs.on_verdict(cx.out, from, id, &verdict) {
+            cx.out
+                .activity
+                .on_answer(cx.now.mono, OpHandle::of(id), from, CallKind::Write);
+        } else {
+            self.operations
+                .deliver_reply(cx, from, id, Message::Replicated { id, verdict });
         }
     }
 

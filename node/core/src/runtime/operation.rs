@@ -148,6 +148,10 @@ impl Operations {
     /// Gives an input to an operation, unless that has ended.
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
+        // A request can outlive this operation, and must not blame a node for a reply that was not needed.
+        if let Some((node, kind)) = input.answered_call(cx.cluster.me) {
+            cx.out.activity.on_answer(cx.now.mono, handle, node, kind);
+        }
         let Some(running) = self.running.get_mut(&handle) else {
             return;
         };
@@ -161,9 +165,6 @@ impl Operations {
             return;
         }
         cx.out.activity.enter(cx.now, handle);
-        if let Some((node, kind)) = input.answered_call(cx.cluster.me) {
-            cx.out.activity.on_answer(handle, node, kind);
-        }
         let mut flow = running.operation.step(cx, input);
         cx.out.activity.leave();
         if is_timeout && let Flow::Until(next) = &mut flow {

@@ -40,7 +40,8 @@ impl Input {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => Some((reply.from, CallKind::of_reply(message)?)),
-                ReplyBody::Stale => None,
+                // Other calls are repeated to the same node, whose next reply ends them.
+                ReplyBody::Stale => Some((reply.from, CallKind::Forward)),
             },
             Self::Notice(Notice::Local(done)) => {
                 let is_syncing = matches!(

@@ -347,7 +347,7 @@ fn begin_write(
         {
             let coordinators =
                 Coordinators::owners_then_this_node(cx, write.record_key).without(node);
-            let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
+            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
         }
@@ -360,7 +360,7 @@ fn begin_write(
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
             let coordinators = Coordinators::for_eventual_key(cx, write.record_key, write.sloppy);
-            let op = ForwardOp::new(handle, origin, original, coordinators, deadline);
+            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
         }

@@ -142,19 +142,26 @@ pub(super) fn join_unless_founding(
     Ok(Some(welcome))
 }
 
-/// Gets the ring from another member, because the data directory is gone or not mounted.
+/// Gets the ring from another member, because the data directory is gone or not mounted, or its store
+/// was set aside.
 fn recover_from_peers(
     config: &NodeConfig,
     joiner: &Joiner,
     record: &MembershipFile,
 ) -> Result<Welcome, ServeError> {
     let dir = &config.data_dir;
+    let (cause, remedy) = if DiskEngine::has_set_aside(dir) {
+        ("its corrupt store was moved to engine.refused-N.", "Start")
+    } else {
+        ("is the volume mounted?", "Mount the volume, start")
+    };
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
-         a member of the cluster: is the volume mounted? The node will be rebuilt from the other \
-         members");
+         a member of the cluster: {cause} The node will be rebuilt from the other members");
     match with_recorded_members(config, joiner, record).join_via_any_member(true) {
         Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
             dir: dir.clone(),
+            cause,
+            remedy,
             record: record.path(),
             problems,
         }),

@@ -144,8 +144,8 @@ pub enum ServeError {
     },
     /// The data directory of a member is empty, and no other member knows the cluster.
     #[error(
-        "{} is empty, but this node is a member of a cluster: is the volume mounted? No other \
-         member responded with the ring{}. Mount the volume, start the members that have their \
+        "{} has no store, but this node is a member of a cluster: {cause} No other \
+         member responded with the ring{}. {remedy} the members that have their \
          data, or name one with --join HOST:PORT. If the data of all members is permanently \
          lost, remove {} on one of them: that node then creates a new cluster",
         dir.display(),
@@ -155,6 +155,10 @@ pub enum ServeError {
     NoData {
         /// The data directory.
         dir: PathBuf,
+        /// The likely reason, as the end of a sentence.
+        cause: &'static str,
+        /// The first words of the advice.
+        remedy: &'static str,
         /// The file that records that the node is a member.
         record: PathBuf,
         /// For each member that was asked: its refusal, or why it could not be reached.

@@ -10,12 +10,11 @@ use std::{
 use bytes::Bytes;
 use quorate_core::message::{Class, Message};
 use quorate_ring::NodeId;
-use tokio::time::Instant;
 
 use super::Host;
 use crate::net::link::Link;
 
-/// How long a publisher waits for peers that take messages more slowly than it sends them.
+/// How long a publisher waits for a peer that takes messages more slowly than it sends them.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
@@ -56,16 +55,15 @@ impl Host {
     }
 
     /// Sends a published message to all peers, behind the earlier ones. A slow peer slows the publisher
-    /// down. A peer that is out of reach, or makes no room in time, misses the message.
+    /// down. A peer that is out of reach, or makes no room in time, misses messages until it has caught up.
     pub(crate) async fn publish(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
-        let until = Instant::now() + BACKPRESSURE_TIMEOUT;
         for (peer, link) in self.peer_links() {
             let max_wait = || {
                 if self.inner().node.view().out_of_reach().contains(&peer) {
                     return Duration::ZERO;
                 }
-                until.saturating_duration_since(Instant::now())
+                BACKPRESSURE_TIMEOUT
             };
             link.publish(&message, max_wait, &self.metrics).await;
         }

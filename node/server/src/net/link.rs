@@ -31,7 +31,7 @@ use quorate_ring::{ClusterVersion, Member};
 use quorate_wire::{Hello, PeerHello};
 use tokio::{
     sync::{Notify, Semaphore, watch},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -270,8 +270,7 @@ impl Link {
         }
     }
 
-    /// Sends a published message. If the send queue is full, waits for room as long as `max_wait` says, and
-    /// then drops the message.
+    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_room) in time.
     pub(crate) async fn publish(
         &self,
         message: &Message,
@@ -280,16 +279,9 @@ impl Link {
     ) {
         self.mark_used();
         let send_queue = &self.published;
-        // Even a timeout of zero would wait for the timer's next tick.
-        let wait = async {
-            let max_wait = max_wait();
-            !max_wait.is_zero() && timeout(max_wait, send_queue.pool.reserve(0)).await.is_ok()
-        };
-        // The wait also fails if only the send queues to other peers stay full, so look again.
-        let has_room = !send_queue.pool.is_full() || wait.await || !send_queue.pool.is_full();
         // Not `offer`: another publisher may fill the send queue meanwhile, and that must not cost this
         // message.
-        let pushed = if has_room {
+        let pushed = if send_queue.wait_for_room(max_wait).await {
             send_queue.push(|buffer| wire::append(message, buffer))
         } else {
             Err(PushError::Full)

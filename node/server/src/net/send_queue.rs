@@ -8,6 +8,7 @@ use std::{
     collections::VecDeque,
     mem,
     sync::{Arc, Mutex, MutexGuard, Weak},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -42,6 +43,8 @@ struct SendQueueState {
     /// The large frames, which live until the other side has acknowledged them.
     large: Vec<Weak<Bytes>>,
     open: bool,
+    /// True from a wait for room that timed out until the queue is half empty.
+    is_stalled: bool,
 }
 
 /// A large frame, which its send queue can still see while the stream has it.
@@ -86,6 +89,30 @@ impl SendQueue {
 
     fn state(&self) -> MutexGuard<'_, SendQueueState> {
         self.state.lock().expect("a panic ends the process")
+    }
+
+    /// Returns whether the queue has room, after waiting at most `max_wait` for that. Once a wait has timed
+    /// out, returns false at once until the queue is half empty, so a stall delays senders only once.
+    pub(crate) async fn wait_for_room(&self, max_wait: impl FnOnce() -> Duration) -> bool {
+        let pool = &self.pool;
+        if self.state().is_stalled {
+            if pool.is_full() || pool.used() > pool.max() / 2 {
+                return false;
+            }
+            self.state().is_stalled = false;
+        }
+        if !pool.is_full() {
+            return true;
+        }
+        let max_wait = max_wait();
+        // Even a timeout of zero would wait for the timer's next tick.
+        if max_wait.is_zero() {
+            return false;
+        }
+        // The wait also fails if only the send queues to other peers stay full, so look again.
+        let has_room = timeout(max_wait, pool.reserve(0)).await.is_ok() || !pool.is_full();
+        self.state().is_stalled = !has_room;
+        has_room
     }
 
     /// Like [`push`](Self::push), but refuses the frames if the send queue's pool is full.
@@ -247,6 +274,26 @@ mod tests {
         drop(unacknowledged);
         offer(b"one");
         assert_eq!(send_queue.pop_chunk().unwrap(), &b"one"[..]);
+    }
+
+    #[tokio::test]
+    async fn a_stalled_queue_is_not_waited_for_again_until_it_has_caught_up() {
+        let queue = SendQueue::new(BytePool::new(100));
+        let no_wait = || panic!("the sender waits");
+        let [first, second] = [40, 60].map(|bytes| queue.pool.charge(bytes));
+        assert!(!queue.wait_for_room(|| Duration::from_millis(1)).await);
+        assert!(!queue.wait_for_room(no_wait).await);
+        drop(first);
+        assert!(!queue.wait_for_room(no_wait).await);
+        drop(second);
+        assert!(queue.wait_for_room(no_wait).await);
+
+        let burst = queue.pool.charge(100);
+        let drain = || {
+            drop(burst);
+            Duration::from_mins(1)
+        };
+        assert!(queue.wait_for_room(drain).await);
     }
 
     #[test]

@@ -21,7 +21,8 @@ use super::{health::conditions, text::rfc3339};
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
     /// The version of the formats that the nodes use. `quorate cluster finalize` raises it.
-    cluster_version: u16,
+    /// Null while `upgrade` is `unknown`.
+    cluster_version: Option<u16>,
     upgrade: UpgradeState,
     /// The nodes that run an older release or have not responded, until the upgrade is finalized.
     upgrade_blocked_by: Vec<&'a str>,
@@ -73,7 +74,8 @@ impl<'a> StatusView<'a> {
                     .map_or(&[], |short| &short.buckets),
                 gc_blockers: gc_blockers(&status.nodes),
             },
-            cluster_version: status.cluster_version.get(),
+            cluster_version: (status.upgrade() != UpgradeState::Unknown)
+                .then(|| status.cluster_version.get()),
             upgrade: status.upgrade(),
             upgrade_blocked_by: status.upgrade_blockers().map(|node| &*node.name).collect(),
             nodes: status.nodes.iter().map(NodeView::new).collect(),

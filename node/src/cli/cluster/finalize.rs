@@ -17,7 +17,7 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
     if !is_confirmed
         && matches!(
             status.upgrade(),
-            UpgradeState::Blocked | UpgradeState::Ready
+            UpgradeState::Blocked | UpgradeState::Ready | UpgradeState::Unknown
         )
     {
         return Err(Failure::new(
@@ -37,7 +37,7 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
 pub(super) fn remark(status: &ClusterStatus) -> Option<String> {
     let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
     let next = match status.upgrade() {
-        UpgradeState::Finalized => return None,
+        UpgradeState::Finalized | UpgradeState::Unknown => return None,
         UpgradeState::Blocked => format!(
             "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
             blockers.join(", ")

@@ -95,6 +95,20 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
     if dev.path("node1/data").exists() {
         fs::remove_dir_all(dev.path("node1/data")).unwrap();
     }
+    // A store that was set aside shows that the volume is there.
+    quorate_harness::copy_dir(&dev.path("volume"), &dev.path("node1/data"));
+    fs::rename(
+        dev.path("node1/data/engine"),
+        dev.path("node1/data/engine.refused-1"),
+    )
+    .unwrap();
+    let error = dev.refused(1, "internal", &serve).json["error"].to_string();
+    assert!(
+        error.contains("corrupt store was moved") && !error.contains("the volume"),
+        "{error}"
+    );
+
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
     fs::rename(dev.path("volume"), dev.path("node1/data")).unwrap();
     dev.node("start", 1);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);

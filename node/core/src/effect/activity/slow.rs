@@ -3,7 +3,11 @@
 //! Requests fall into *classes* by their duration, and each class keeps its latest ones. So a flood of
 //! slightly slow requests, or of quick refusals, hides no very slow one, and nobody has to tune a threshold.
 
-use std::{cmp::Reverse, collections::VecDeque, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -83,11 +87,38 @@ impl SlowLog {
     }
 }
 
+/// Returns a [selection](select) of the requests of all nodes. Where a forwarded write has waited for a
+/// coordinator that was itself waiting, the coordinator's causes replace its name.
+pub(crate) fn merge(requests: &[&SlowRequest], limit: u32) -> Vec<SlowRequest> {
+    let mut by_node = BTreeMap::<&str, Vec<&SlowRequest>>::new();
+    for request in requests.iter().filter(|it| !it.waited_for.is_empty()) {
+        by_node.entry(&request.node).or_default().push(request);
+    }
+    let mut selected = select(requests.iter().copied(), limit);
+    for request in &mut selected {
+        for node in std::mem::take(&mut request.waited_for) {
+            let mut theirs = by_node.get(node.as_str()).into_iter().flatten();
+            let attempt = theirs.find(|attempt| explains(attempt, request));
+            for cause in attempt.map_or_else(|| vec![node], |it| it.waited_for.clone()) {
+                if !request.waited_for.contains(&cause) {
+                    request.waited_for.push(cause);
+                }
+            }
+        }
+    }
+    selected
+}
+
+/// True if `attempt` is a coordinator's part of `request`, and accounts for much of its duration.
+fn explains(attempt: &SlowRequest, request: &SlowRequest) -> bool {
+    attempt.forwarded_by.as_ref() == Some(&request.node)
+        && (&attempt.bucket, &attempt.key) == (&request.bucket, &request.key)
+        && attempt.micros >= request.micros / 5
+        && attempt.ended_ms.abs_diff(request.ended_ms) <= request.micros / 1_000
+}
+
 /// Takes the latest request of each class in turn, until there are `limit`. Returns the slowest first.
-pub(crate) fn select<'a>(
-    requests: impl IntoIterator<Item = &'a SlowRequest>,
-    limit: u32,
-) -> Vec<SlowRequest> {
+fn select<'a>(requests: impl IntoIterator<Item = &'a SlowRequest>, limit: u32) -> Vec<SlowRequest> {
     let mut requests: Vec<_> = requests.into_iter().collect();
     requests.sort_by_key(|request| Reverse(request.ended_ms));
     let mut taken = [0_usize; CLASSES];

@@ -134,3 +134,20 @@ fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
     assert_ne!(label(&[b'k'; 300]), label(&[b'k'; 301]));
     assert_eq!(&label(b"short")[..], b"short");
 }
+
+#[test]
+fn a_forwarded_write_names_what_its_coordinator_waited_for() {
+    let waited = |node: &str, causes: &[&str], micros| SlowRequest {
+        node: node.to_owned(),
+        waited_for: causes.iter().map(ToString::to_string).collect(),
+        micros,
+        ..SlowRequest::default()
+    };
+    let forwarded = waited("n1", &["n2", "n3"], 2_000_000);
+    let mut attempt = waited("n2", &["n3"], 1_900_000);
+    attempt.forwarded_by = Some("n1".to_owned());
+    let merged = slow::merge(&[&forwarded, &attempt], 1);
+    assert_eq!(merged, [waited("n1", &["n3"], 2_000_000)]);
+    attempt.ended_ms = 60_000;
+    assert_eq!(slow::merge(&[&forwarded, &attempt], 2)[0], forwarded);
+}

@@ -2,7 +2,7 @@
 //!
 //! Watch, then read: the owners are asked to notify the waiter of their next change. Once a majority has
 //! confirmed that, the read cannot miss an acknowledged write without a notification. The waiter begins again
-//! at each notification, at a new epoch, and when a value expires.
+//! at each notification, when its bucket or the ring changes, and when a value expires.
 //!
 //! A long wait renews its watchers every few seconds, which needs no read. An owner that has lost the
 //! watcher, or whose notification was lost, answers the renewal with a notification.
@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Phase, RingEpoch};
 use quorate_wire::{
     ErrorBody, ErrorCode, QueryReply, Range, Response, Source, Version, WaitRequest, Watched,
 };
@@ -26,6 +26,7 @@ use super::{
     watchers::{RENEWAL_INTERVAL, is_notification},
 };
 use crate::{
+    cluster::buckets::Bucket,
     effect::notice::Notice,
     message::feed::{Interest, NamePrefix, WatchRequest},
     model::{
@@ -65,6 +66,27 @@ enum WaitStep {
     Sleeping(Instant),
 }
 
+/// The parts of the cluster configuration on which a waiter's watches and its last read depend.
+#[derive(Debug, PartialEq, Eq)]
+struct Dependencies {
+    bucket: Option<Bucket>,
+    /// Rises with a rebuild too, which changes no owner.
+    base: RingEpoch,
+    phase: Phase,
+    owners: Vec<NodeId>,
+}
+
+impl Dependencies {
+    fn of(cx: &Cx<'_>, watched: &Watched, record_key: &RecordKey) -> Self {
+        Self {
+            bucket: cx.cluster.catalogue.find(watched.bucket()).ok(),
+            base: cx.cluster.config.base,
+            phase: cx.cluster.config.phase,
+            owners: cx.cluster.serving_owners(record_key),
+        }
+    }
+}
+
 /// A client's request that waits on this node.
 #[derive(Debug)]
 pub(crate) struct WaitOp {
@@ -72,6 +94,7 @@ pub(crate) struct WaitOp {
     origin: Origin,
     watched: Watched,
     record_key: RecordKey,
+    dependencies: Dependencies,
     /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
     known: Option<Context>,
     /// The owners that were asked to watch. An answer confirms that.
@@ -143,6 +166,7 @@ impl WaitOp {
             renewal: until,
             until,
             read_time: read_time.min(deadline.since(until)),
+            dependencies: Dependencies::of(cx, &request.watched, &record_key),
             watched: request.watched,
             record_key,
             known,
@@ -462,6 +486,11 @@ impl Operation for WaitOp {
                 if let Ok(bucket) = cx.cluster.catalogue.find(self.watched.bucket()) {
                     self.record_key.bucket = bucket.id;
                 }
+                let dependencies = Dependencies::of(cx, &self.watched, &self.record_key);
+                if dependencies == self.dependencies {
+                    return self.wait();
+                }
+                self.dependencies = dependencies;
                 self.on_change_notified(cx)
             }
             Input::Cancel => self.end(cx, Response::Error(cancelled_error())),

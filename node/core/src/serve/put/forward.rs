@@ -28,13 +28,17 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Input, Operation, Reply, ReplyBody, Tags, cancelled_error},
+        resend::Resend,
     },
     serve::put::timing::LATE_MS,
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
-/// The pause before the next attempt, after a node has refused one because the rings differed.
+/// The first pause after a node has refused an attempt because the rings differed. It doubles each time.
 const STALE_RING_DELAY: Duration = Duration::from_millis(5);
+const STALE_RING_DELAY_MAX: Duration = Duration::from_millis(160);
+/// Coordinators time out before the client does, by a twentieth of the timeout and at most this long.
+const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// How long a write waits for the next ring, after the last owner of the present one has given it up.
 const NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
@@ -141,18 +145,25 @@ pub(crate) struct ForwardOp {
     /// The answer, unless the next ring brings another coordinator before `retry_at`.
     deferred_response: Option<Response>,
     retry_at: Instant,
+    after_stale: Resend,
+    /// When the coordinators give up. Only their errors can name the replicas that are at fault, so these
+    /// must arrive before `deadline`.
+    coordinator_deadline: Instant,
     deadline: Instant,
 }
 
 impl ForwardOp {
     /// Returns an operation that has asked no node yet.
     pub(crate) fn new(
+        cx: &Cx<'_>,
         handle: OpHandle,
         origin: Origin,
         write: ClientWrite,
         coordinators: Coordinators,
         deadline: Instant,
     ) -> Self {
+        let left = deadline.since(cx.now.mono);
+        let margin = (left / 20).min(REPLY_MARGIN_MAX);
         Self {
             origin,
             principal: write.principal,
@@ -163,6 +174,8 @@ impl ForwardOp {
             refused: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
+            after_stale: Resend::new(STALE_RING_DELAY).with_max_pause(STALE_RING_DELAY_MAX),
+            coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
             deadline,
         }
     }
@@ -195,7 +208,7 @@ impl ForwardOp {
         deadline: Instant,
     ) -> Flow {
         let handle = cx.out.new_handle();
-        match Self::new(handle, origin, write, coordinators, deadline).start(cx) {
+        match Self::new(cx, handle, origin, write, coordinators, deadline).start(cx) {
             Ok(op) => cx.spawn(handle, op),
             Err(error) => cx.reply(origin, Response::Error(error)),
         }
@@ -203,13 +216,13 @@ impl ForwardOp {
     }
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
-    /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
-    pub(crate) fn try_coordinate_locally(&mut self, cx: &Cx<'_>) -> Option<Origin> {
+    /// attempt's result must be sent, and its deadline. The caller then executes the write itself.
+    pub(crate) fn try_coordinate_locally(&mut self, cx: &Cx<'_>) -> Option<(Origin, Instant)> {
         let node = self
             .choose_coordinator(cx)
             .filter(|node| *node == cx.cluster.me)?;
         let rpc = self.record_attempt(cx, node);
-        Some(Origin::Peer { node, rpc })
+        Some((Origin::Peer { node, rpc }, self.coordinator_deadline))
     }
 
     /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
@@ -232,7 +245,7 @@ impl ForwardOp {
         let message = Message::Forward(ForwardRequest {
             id,
             principal: self.principal.clone(),
-            budget: self.deadline.since(cx.now.mono),
+            budget: self.coordinator_deadline.since(cx.now.mono),
             bucket: self.coordinators.record_key.bucket,
             write: self.write.clone(),
             is_fallback: !self.coordinators.owners.contains(&node),
@@ -401,7 +414,8 @@ impl ForwardOp {
             ReplyBody::Stale => {
                 // The node did not execute the write, because by its own ring it is not a replica of the key.
                 self.attempts.retain(|tried| *tried != attempt);
-                self.retry_at = cx.now.mono + STALE_RING_DELAY;
+                self.retry_at = cx.now.mono + self.after_stale.pause();
+                self.after_stale.double_pause();
             }
         }
         self.wait()
@@ -415,6 +429,7 @@ impl ForwardOp {
         mut response: Response,
     ) -> Flow {
         let attempt = (id, from);
+        let has_time = cx.now.mono < self.coordinator_deadline;
         if self.coordinators.are_proposers
             && matches!(&response, Response::Error(error) if is_condition_failure(error.code))
         {
@@ -436,7 +451,7 @@ impl ForwardOp {
             self.refused.push(from);
             if self
                 .choose_coordinator(cx)
-                .is_some_and(|next| self.attempts_at(next) == 0)
+                .is_some_and(|next| has_time && self.attempts_at(next) == 0)
             {
                 self.try_next_coordinator(cx);
                 return self.wait();
@@ -449,13 +464,15 @@ impl ForwardOp {
         if self.coordinators.are_proposers
             && let Response::Error(error) = &response
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
-            && cx.now.mono < self.deadline
         {
             // This owner has given up proposing the write, so ask the next one. If the write has taken
             // effect, that owner recognises it by its operation id.
             self.refused.push(from);
-            if self.try_next_coordinator(cx) {
+            if has_time && self.try_next_coordinator(cx) {
                 return self.wait();
+            }
+            if self.is_for_strong_read() {
+                response = Response::Error(self.unknown_outcome_error(error.message.clone()));
             }
         }
         if let Response::Written(reply) = &mut response {
@@ -479,38 +496,38 @@ impl ForwardOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
+        let has_time = now < self.coordinator_deadline;
         if let Some(response) = self.deferred_response.take() {
-            if now < self.deadline && self.try_next_coordinator(cx) {
+            if has_time && self.try_next_coordinator(cx) {
                 return self.wait();
             }
             return cx.finish(self.origin, response);
         }
         if self.deadline <= now {
-            let mut tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
-            if tried.is_empty() {
-                // Every attempt was refused as stale.
-                tried.extend(&self.coordinators.owners);
-            }
-            let names = cx.cluster.names(tried).join(", ");
-            let key = &self.coordinators.record_key;
-            // The coordinator has the same deadline, so its own error cannot arrive in time. If this
-            // node's disk is full, name that in the message as a possible cause.
-            let full = if cx.cluster.host_status.disk_low {
-                format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
-            } else {
-                String::new()
-            };
-            let message = format!(
-                "timed out waiting for {names} to coordinate the write to key {key}; other \
-                 replicas may be the cause{full}. The write may have been applied. Retry with \
-                 the same operation id"
-            );
-            return cx.fail(self.origin, self.unknown_outcome_error(message));
+            return cx.fail(self.origin, self.timeout_error(cx));
         }
-        if self.retry_at <= now && !self.try_next_coordinator(cx) {
+        if self.retry_at <= now && !(has_time && self.try_next_coordinator(cx)) {
             self.retry_at = self.deadline;
         }
         self.wait()
+    }
+
+    fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
+        let key = &self.coordinators.record_key;
+        if self.attempts.is_empty() {
+            let message = format!(
+                "{} and the replicas of key {key} did not agree on the cluster configuration in \
+                 time; nothing was applied. Try again",
+                cx.cluster.name(cx.cluster.me)
+            );
+            return ErrorBody::new(ErrorCode::Unavailable, message);
+        }
+        let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
+        let names = cx.cluster.names(tried).join(", ");
+        self.unknown_outcome_error(format!(
+            "timed out waiting for {names} to coordinate the write to key {key}. The write may \
+             have been applied. Retry with the same operation id"
+        ))
     }
 
     /// Looks up the owners again after a ring change.
@@ -521,6 +538,7 @@ impl ForwardOp {
                 .record_key(&bucket, &self.write.key, &self.write.sort);
             self.coordinators.owners = cx.cluster.serving_owners(&record_key);
         }
+        self.after_stale.reset();
         if self.attempts.is_empty() || self.deferred_response.is_some() {
             self.retry_at = cx.now.mono;
         }

@@ -35,7 +35,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
-        operation::{Flow, Input, Operation},
+        operation::{Flow, Input, Operation, Tags, cancelled_error},
         resend::Resend,
     },
     serve::{
@@ -450,7 +450,8 @@ impl Operation for ListingOp {
                 Ok(()) => self.begin_round(cx),
                 Err(error) => return cx.fail(self.origin, error),
             },
-            Input::Notice(_) | Input::Cancel | Input::Refresh => {}
+            Input::Cancel => return cx.fail(self.origin, cancelled_error()),
+            Input::Notice(_) | Input::Refresh => {}
         }
         if self.is_round_over() {
             return self.end_round(cx);
@@ -460,6 +461,10 @@ impl Operation for ListingOp {
 
     fn wait(&self) -> Flow {
         self.pages.wait(self.deadline)
+    }
+
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
     }
 }
 

@@ -79,8 +79,8 @@ pub(crate) fn write(
     }
     let handle = cx.out.new_handle();
     let owners = Coordinators::for_strong_key(cx, write.record_key.clone());
-    let mut failover = ForwardOp::new(handle, origin, original, owners, deadline);
-    let Some(attempt) = failover.try_coordinate_locally(cx) else {
+    let mut failover = ForwardOp::new(cx, handle, origin, original, owners, deadline);
+    let Some((attempt, deadline)) = failover.try_coordinate_locally(cx) else {
         operations.register(handle, failover.start(cx)?);
         return Ok(());
     };
@@ -156,7 +156,7 @@ pub(crate) fn repropose_state(
     let handle = cx.out.new_handle();
     let deadline = cx.now.mono + SETTLING;
     let owners = Coordinators::for_strong_key(cx, record_key.clone());
-    if let Ok(op) = ForwardOp::new(handle, origin, write, owners, deadline).start(cx) {
+    if let Ok(op) = ForwardOp::new(cx, handle, origin, write, owners, deadline).start(cx) {
         operations.register(handle, op);
     }
 }

@@ -53,3 +53,28 @@ fn a_read_that_its_client_cancels_at_once_is_no_failure() {
     assert_eq!(fixture.code(request), "unavailable");
     assert_eq!(slow(&mut fixture).requests, []);
 }
+
+#[test]
+fn a_replica_is_not_blamed_for_a_reply_after_the_read_quorum() {
+    let mut fixture = Fixture::new(3);
+    let request = fixture.put("k", |write| write.retry = true);
+    let mut asked = fetches(&mut fixture);
+    while asked.len() < 2 {
+        assert_eq!(fixture.reply(request), None);
+        fixture.pass(1);
+        asked.extend(fetches(&mut fixture));
+    }
+    fixture.hold_disk();
+    for (peer, id) in asked {
+        fixture.answer(peer, fetched(id, ReplicaState::Absent));
+    }
+    let (peer, id) = fixture.copies()[0];
+    fixture.durable(peer, id);
+    let other = if peer == node(2) { node(3) } else { node(2) };
+    let verdict = Verdict::Failed(String::new());
+    fixture.answer(other, Message::Replicated { id, verdict });
+    fixture.pass(3_000);
+    fixture.release_disk();
+    fixture.written(request);
+    assert_eq!(slow(&mut fixture).requests[0].waited_for, ["disk of n1"]);
+}

@@ -179,8 +179,7 @@ fn watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
     })
 }
 
-#[test]
-fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
+fn waiting() -> (Fixture, u64) {
     let mut fixture = with_feed();
     let get = GetRequest {
         bucket: BUCKET.to_owned(),
@@ -192,6 +191,37 @@ fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
         wait_ms: 20_000,
         timeout_ms: 30_000,
     })));
+    (fixture, request)
+}
+
+#[test]
+fn a_waiter_ignores_other_buckets_but_not_a_rebuild() {
+    let (mut fixture, _) = waiting();
+    let (peer, (id, _)) = watches(&mut fixture)[0];
+    fixture.answer(peer, Message::Watching { id });
+    assert_eq!(agree_on_gets(&mut fixture), 1);
+
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    catalogue
+        .create(node(2), "other", &BucketOptions::default(), &ring_for(3))
+        .unwrap();
+    let buckets = catalogue.to_bytes().into();
+    fixture.adopt(&fixture.config().defining(buckets, String::new()));
+    fixture.pass(200);
+    assert_eq!(watches(&mut fixture).len(), 0);
+    assert_eq!(agree_on_gets(&mut fixture), 0);
+
+    fixture.adopt(&fixture.config().suspending(&[peer], String::new()));
+    fixture.pass(200);
+    assert!(matches!(
+        watches(&mut fixture)[0].1,
+        (_, WatchRequest::Begin(_))
+    ));
+}
+
+#[test]
+fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
+    let (mut fixture, request) = waiting();
     assert_eq!(agree_on_gets(&mut fixture), 0, "no majority watches yet");
     let (peer, (first, _)) = watches(&mut fixture)[0];
     fixture.answer(peer, Message::Watching { id: first });

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{Condition, ErrorBody, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX,
+};
 
 use super::{Arrival, CommonParts, ValidWrite, invalid, validate_eventual, validate_strong};
 use crate::{
@@ -33,6 +35,11 @@ pub(super) fn check_request(
             ));
         }
         (Arrival::Put | Arrival::Delete, None) | (Arrival::Forwarded { .. }, _) => return Ok(()),
+    }
+    if cx.cluster.config.previous == 0 {
+        let message = "this node has not learned the cluster version yet; nothing was applied. Start \
+             the other members, and try again";
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
     }
     RESTORE.require(cx.cluster.version())?;
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;

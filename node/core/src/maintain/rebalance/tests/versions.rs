@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, ClusterVersion};
+use quorate_wire::{Request, Response, upgrade::UpgradeState};
 
 use crate::{
     effect::event::Event,
@@ -63,4 +64,15 @@ fn corrupt_state_that_can_be_recomputed_is_reported() {
             .events
             .contains(&Event::Unreadable("the progress of the scrub"))
     );
+}
+
+#[test]
+fn a_lone_founder_reports_no_unfinished_upgrade() {
+    let mut fixture = Fixture::with(3, None);
+    let request = fixture.ask(Request::Status);
+    fixture.pass(5_000);
+    let Some(Response::Status(status)) = fixture.reply(request) else {
+        panic!("{:?}", fixture.reply(request));
+    };
+    assert_eq!(status.upgrade(), UpgradeState::Unknown);
 }

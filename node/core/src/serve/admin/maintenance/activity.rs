@@ -18,9 +18,12 @@ pub(super) fn report_top(cx: &Cx<'_>, answers: &Gather<AskTop>) -> Response {
 }
 
 pub(super) fn report_slow(cx: &Cx<'_>, answers: &Gather<AskSlow>, limit: u32) -> Response {
-    let requests = answers.answers().flat_map(|(_, requests)| requests);
+    let requests: Vec<_> = answers
+        .answers()
+        .flat_map(|(_, requests)| requests)
+        .collect();
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
-        requests: slow::select(requests, limit),
+        requests: slow::merge(&requests, limit),
         silent: silent(cx, answers),
     }))
 }

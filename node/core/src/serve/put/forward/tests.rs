@@ -24,6 +24,7 @@ struct Forwarded {
     id: RpcId,
     write: WriteRequest,
     is_fallback: bool,
+    budget: Duration,
 }
 
 fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
@@ -32,17 +33,19 @@ fn forwarded(fixture: &mut Fixture) -> Vec<Forwarded> {
             id,
             write,
             is_fallback,
+            budget,
             ..
-        }) => Some((*id, write.clone(), *is_fallback)),
+        }) => Some((*id, write.clone(), *is_fallback, *budget)),
         _ => None,
     });
     let taken = taken.into_iter();
     taken
-        .map(|(to, (id, write, is_fallback))| Forwarded {
+        .map(|(to, (id, write, is_fallback, budget))| Forwarded {
             to,
             id,
             write,
             is_fallback,
+            budget,
         })
         .collect()
 }
@@ -238,14 +241,37 @@ fn a_replica_with_another_ring_is_asked_again_soon() {
 }
 
 #[test]
-fn a_timeout_after_stale_attempts_names_the_replicas() {
-    let mut fixture = Fixture::new(5);
-    let put = fixture.put(&fixture.key(false), |write| write.timeout_ms = 4);
-    let first = forwarded(&mut fixture).remove(0);
+fn stale_attempts_back_off_and_their_timeout_has_applied_nothing() {
+    let (mut fixture, put, first) = forwarding();
     is_stale(&mut fixture, &first);
-    fixture.pass(10);
-    let reply = format!("{:?}", fixture.reply(put));
-    assert!(reply.contains("timed out waiting for n"), "{reply}");
+    let mut attempts = 0;
+    while fixture.reply(put).is_none() {
+        fixture.pass(5);
+        for attempt in forwarded(&mut fixture) {
+            is_stale(&mut fixture, &attempt);
+            attempts += 1;
+        }
+    }
+    assert!((10..50).contains(&attempts), "{attempts}");
+    assert_eq!(fixture.code(put), "unavailable");
+}
+
+#[test]
+fn the_timeout_of_a_coordinator_reaches_the_client() {
+    for is_strong in [false, true] {
+        let mut fixture = with_strong(3);
+        let put = if is_strong {
+            let key = strong_key(&fixture, |_| true);
+            fixture.put(&key, |write| "strong".clone_into(&mut write.bucket))
+        } else {
+            fixture.put(&fixture.key(false), |write| write.sloppy = Some(false))
+        };
+        let first = forwarded(&mut fixture).remove(0);
+        fixture.pass(u64::try_from(first.budget.as_millis()).unwrap() + 10);
+        let error = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "n9: no response"));
+        answer(&mut fixture, &first, error.clone());
+        assert_eq!(fixture.reply(put), Some(&error));
+    }
 }
 
 #[test]

@@ -315,3 +315,14 @@ fn a_listing_ends_with_the_keys_of_its_last_token() {
         assert_eq!((page.items.len(), page.cursor), (count, None));
     }
 }
+
+#[test]
+fn a_cancelled_listing_asks_no_more_replicas() {
+    let mut fixture = Fixture::new(3);
+    let request = list(&mut fixture, Bytes::new());
+    assert!(!fixture.range_reads().is_empty());
+    fixture.cancel(request);
+    assert_eq!(fixture.code(request), "unavailable");
+    fixture.pass(3_000);
+    assert!(fixture.range_reads().is_empty());
+}
