@@ -3,7 +3,9 @@
 //! Times count from the start of the measurement. `quorate dev node` carries out each fault, so a
 //! restarted node keeps its identity.
 
-use std::{path::Path, process::Command, str::FromStr, time::Duration};
+use std::{
+    os::unix::process::CommandExt as _, path::Path, process::Command, str::FromStr, time::Duration,
+};
 
 use crate::machine::quorate;
 
@@ -92,6 +94,8 @@ impl NodeFault {
         let output = Command::new(&program)
             .args(["dev", "node", &self.action, &self.node.to_string(), "--dir"])
             .arg(dir)
+            // Ctrl-C must not leave the action half done.
+            .process_group(0)
             .output()
             .map_err(|error| format!("{} cannot be run: {error}", program.display()))?;
         if output.status.success() {
@@ -100,6 +104,22 @@ impl NodeFault {
         let text = String::from_utf8_lossy(&output.stderr);
         Err(text.lines().last().unwrap_or("it failed").to_owned())
     }
+}
+
+/// Returns the actions that bring back the nodes that the `injected` faults have left stopped or paused.
+pub(crate) fn reversal<'a>(injected: impl IntoIterator<Item = &'a NodeFault>) -> Vec<NodeFault> {
+    let mut actions: Vec<NodeFault> = Vec::new();
+    for fault in injected {
+        actions.retain(|action| action.name() != fault.name());
+        let action = match &*fault.action {
+            "kill" | "stop" => "start".to_owned(),
+            "pause" => "resume".to_owned(),
+            _ => continue,
+        };
+        actions.retain(|action| action.node != fault.node);
+        actions.push(NodeFault { action, ..*fault });
+    }
+    actions
 }
 
 #[cfg(test)]
@@ -123,6 +143,14 @@ mod tests {
         ];
         assert_eq!(all, want.map(|(name, at)| (name.to_owned(), at)));
         assert_eq!(schedule.last(), Some(Duration::from_secs(20)));
+    }
+
+    #[test]
+    fn only_remaining_faults_are_reverted() {
+        let text = "kill n1 @1s, pause n2 @2s, pause n3 @3s, start n1 @4s, kill n3 @5s";
+        let actions = reversal(text.parse::<Schedule>().unwrap().faults());
+        let names: Vec<_> = actions.iter().map(NodeFault::name).collect();
+        assert_eq!(names, ["resume n2", "start n3"]);
     }
 
     #[test]

@@ -26,6 +26,17 @@ pub(crate) fn page(figures: &Value) -> String {
     [&before, &*summary(figures), middle, &*data, after].concat()
 }
 
+/// Returns a page in the same style that shows an SVG image and preformatted text.
+pub(crate) fn plot_page(title: &str, svg: &str, text: &str) -> String {
+    let (head, _) = TEMPLATE.split_once("</header>").unwrap_or_default();
+    format!(
+        "{}</header>\n<section class=plot>\n{svg}\n</section>\n\
+         <section class=plot><pre>{}</pre></section>\n</main>\n</body>\n</html>\n",
+        head.replace("{{title}}", &escape(title)),
+        escape(text)
+    )
+}
+
 fn summary(figures: &Value) -> String {
     let mut rows = String::new();
     let kinds = figures["latency_us"].as_object();

@@ -2,7 +2,9 @@
 //! the same for each other store to compare.
 
 use std::{
+    future::pending,
     path::{Path, PathBuf},
+    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -21,6 +23,7 @@ use tokio::{
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
+    fault::Schedule,
     keys::KeyChooser,
     ledger::{Ledger, ReadCheck},
     live::{Live, progress_bar},
@@ -40,7 +43,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The faults that have been injected so far, in order.
-type FaultLog = Arc<Mutex<Vec<FaultEvent>>>;
+pub(crate) type FaultLog = Arc<Mutex<Vec<FaultEvent>>>;
 
 /// Measures `--target`, and then each store of `--also`.
 pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
@@ -59,9 +62,10 @@ pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
 
 /// Connects to one store, and runs the load against it.
 async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport, ErrorBody> {
+    let profile = || profile_path(run.profile.as_deref(), run.dir.as_deref());
     let (processes, dir) = match target {
         TargetStore::Quorate => {
-            let dir = cluster_dir(run, &profile_path(run)?);
+            let dir = cluster_dir(run.dir.as_deref(), &profile()?);
             (Processes::beside(&dir), dir)
         }
         TargetStore::Http(servers)
@@ -73,7 +77,7 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
     };
     match target {
         TargetStore::Quorate => {
-            let driver = Quorate::connect(&profile_path(run)?, run).await?;
+            let driver = Quorate::connect(&profile()?, run).await?;
             run_with_driver(run, target, driver, processes, &dir).await
         }
         TargetStore::Http(servers) => {
@@ -101,17 +105,22 @@ pub(crate) fn no_etcd_driver() -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
-fn cluster_dir(run: &RunOptions, profile: &Path) -> PathBuf {
+/// Returns the directory of the dev cluster: `--dir`, or else the directory of the profile.
+pub(crate) fn cluster_dir(dir: Option<&Path>, profile: &Path) -> PathBuf {
     let beside = profile.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = run.dir.as_deref().or(beside);
+    let dir = dir.or(beside);
     dir.unwrap_or_else(|| Path::new(".")).to_owned()
 }
 
-fn profile_path(run: &RunOptions) -> Result<PathBuf, ErrorBody> {
-    let of_dir = run.dir.as_ref().map(|dir| dir.join("client.toml"));
+/// Finds the client profile, given `--profile` and `--dir`.
+pub(crate) fn profile_path(
+    profile: Option<&Path>,
+    dir: Option<&Path>,
+) -> Result<PathBuf, ErrorBody> {
+    let of_dir = dir.map(|dir| dir.join("client.toml"));
     let usual = of_dir.unwrap_or_else(|| PathBuf::from("quorate-dev/client.toml"));
-    match &run.profile {
-        Some(path) => Ok(path.clone()),
+    match profile {
+        Some(path) => Ok(path.to_owned()),
         None if usual.exists() => Ok(usual),
         None => {
             let message = "no client profile found: specify one with --profile, or start a local \
@@ -271,7 +280,7 @@ async fn measure<D: Driver>(
     }
     let mut own_cpu = machine::own_cpu();
     let events = FaultLog::default();
-    let faults = spawn_faults(run, dir, begin, &events);
+    let faults = spawn_faults(run.fault.as_ref(), dir, begin, &events, pending::<()>());
     let mut sampler = Sampler {
         live: Live::new(run, report.target),
         last: start,
@@ -327,17 +336,25 @@ fn boundaries(warm_up: Duration, duration: Duration) -> Vec<Duration> {
     all
 }
 
-fn spawn_faults(run: &RunOptions, dir: &Path, begin: Instant, events: &FaultLog) -> JoinHandle<()> {
-    let faults = run
-        .fault
-        .as_ref()
-        .map_or(&[][..], |schedule| schedule.faults());
-    let faults = faults.to_vec();
+/// Injects the faults at their times after `begin`. Once `cancelled` completes, no further fault begins.
+pub(crate) fn spawn_faults(
+    schedule: Option<&Schedule>,
+    dir: &Path,
+    begin: Instant,
+    events: &FaultLog,
+    cancelled: impl Future + Send + 'static,
+) -> JoinHandle<()> {
+    let faults = schedule.map_or(&[][..], Schedule::faults).to_vec();
     let dir = dir.to_owned();
     let events = events.clone();
     tokio::spawn(async move {
+        let mut cancelled = pin!(cancelled);
         for fault in faults {
-            sleep_until((begin + fault.at).into()).await;
+            tokio::select! {
+                biased; // Cancellation also applies to overdue faults.
+                _ = &mut cancelled => return,
+                () = sleep_until((begin + fault.at).into()) => {}
+            }
             let name = fault.name();
             let at = begin.elapsed().as_secs_f64();
             let dir = dir.clone();

@@ -18,6 +18,7 @@ mod machine;
 mod options;
 mod pace;
 mod peers;
+mod quorums;
 mod report;
 mod stats;
 mod terminal;
@@ -47,6 +48,7 @@ fn main() -> ExitCode {
         BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
         BenchCommand::Connections(options) => block_on(connections::run(&options)),
         BenchCommand::Peers(options) => block_on(peers::run(&options)),
+        BenchCommand::Quorums(options) => block_on(quorums::run(&options)),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,

@@ -32,6 +32,71 @@ pub(crate) enum BenchCommand {
     /// Measure the cost of thousands of HTTP connections and long-poll requests on a `quorate dev`
     /// node.
     Connections(ConnectionsOptions),
+    /// Measure latency and stale reads for every combination of R and W.
+    ///
+    /// Creates a scratch bucket, which requires the admin role, and drops it afterwards. Exits with
+    /// status 1 if strict quorums with R + W > N return a stale read.
+    Quorums(QuorumsOptions),
+}
+
+/// The options of `quorate-bench quorums`.
+#[derive(Debug, Parser)]
+pub(crate) struct QuorumsOptions {
+    /// Client profile: addresses and certificates.
+    #[arg(long, env = "QUORATE_PROFILE")]
+    pub(crate) profile: Option<PathBuf>,
+    /// Length of the whole measurement; all combinations run at the same time.
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
+    /// Writes per second, for all combinations together. Each write is followed by one read.
+    #[arg(long, default_value_t = 300, value_parser = value_parser!(u64).range(1..))]
+    pub(crate) rate: u64,
+    /// Replication factor; by default that of a new bucket. It is capped at the number of nodes.
+    #[arg(long)]
+    pub(crate) n: Option<u8>,
+    /// Measure sloppy quorums instead of strict ones.
+    #[arg(long)]
+    pub(crate) sloppy: bool,
+    /// Faults to inject into a `quorate dev` cluster, for example "kill n2 @10s, start n2 @20s":
+    /// kill, start, stop, pause or resume. Remaining faults are reverted at the end.
+    #[arg(long)]
+    pub(crate) fault: Option<Schedule>,
+    /// Directory of the `quorate dev` cluster; by default the profile's directory.
+    #[arg(long)]
+    pub(crate) dir: Option<PathBuf>,
+    /// Where to write the HTML report, one self-contained file.
+    #[arg(long)]
+    pub(crate) report: Option<PathBuf>,
+    /// Where to write the results as JSON, `-` for stdout.
+    #[arg(long)]
+    pub(crate) json: Option<PathBuf>,
+}
+
+impl QuorumsOptions {
+    /// Fails if the options contradict each other, or if the results would have nowhere to go.
+    pub(crate) fn check(&self) -> Result<(), ErrorBody> {
+        for path in self.json.iter().chain(&self.report) {
+            if path.is_dir() || !path.with_file_name(".").is_dir() {
+                let message = format!(
+                    "cannot write {}: specify a file in an existing directory",
+                    path.display()
+                );
+                return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+            }
+        }
+        check_duration(self.duration, self.fault.as_ref())
+    }
+}
+
+fn check_duration(duration: Duration, faults: Option<&Schedule>) -> Result<(), ErrorBody> {
+    let message = if duration.is_zero() {
+        "--duration must be greater than zero"
+    } else if faults.and_then(Schedule::last) >= Some(duration) {
+        "every --fault must be scheduled before the end of --duration"
+    } else {
+        return Ok(());
+    };
+    Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
 }
 
 /// The options of `connections`.
@@ -244,6 +309,10 @@ pub(crate) struct PeersOptions {
     /// size.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: Sizes,
+    /// Quorate's storage engine; by default that of `quorate dev`. Omit it for release 0.3, which has
+    /// only fjall.
+    #[arg(long, value_parser = ["fjall", "rocksdb"])]
+    pub(crate) engine: Option<String>,
     /// Stores to leave out, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(crate) without: Vec<Product>,
@@ -337,7 +406,7 @@ impl RunOptions {
         let too_small = format!(
             "--value-bytes must be at least {VALUE_BYTES_MIN}, so that every value is unique"
         );
-        let late = self.fault.as_ref().and_then(Schedule::last);
+        check_duration(self.duration, self.fault.as_ref())?;
         let wrong = [
             (self.clients == 0, "--clients must be at least 1"),
             (
@@ -351,15 +420,7 @@ impl RunOptions {
             ),
             (self.records == 0, "--records must be at least 1"),
             (self.value_bytes.min < VALUE_BYTES_MIN, &*too_small),
-            (
-                self.duration.is_zero(),
-                "--duration must be greater than zero",
-            ),
             (self.rate == Some(0), "--rate must be greater than zero"),
-            (
-                late.is_some_and(|late| late >= self.duration),
-                "every --fault must be scheduled before the end of --duration",
-            ),
             (
                 self.fault.is_some() && self.target != TargetStore::Quorate,
                 "--fault is for quorate only",
@@ -415,7 +476,10 @@ mod tests {
         let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
         match cli.verb {
             BenchCommand::Run(run) => run.checked(),
-            BenchCommand::Compare(_) | BenchCommand::Peers(_) | BenchCommand::Connections(_) => {
+            BenchCommand::Compare(_)
+            | BenchCommand::Peers(_)
+            | BenchCommand::Connections(_)
+            | BenchCommand::Quorums(_) => {
                 panic!("a run was asked for")
             }
         }

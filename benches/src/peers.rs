@@ -15,7 +15,6 @@ use std::{
 
 use indicatif::HumanDuration;
 use quorate_wire::{ErrorBody, ErrorCode};
-use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
     cluster::LocalCluster,
@@ -26,22 +25,18 @@ use crate::{
     load::{self, internal},
     machine,
     options::{OpMix, PeersOptions, Product, RunOptions},
-    terminal::note,
+    terminal::{interruption, note},
     units,
 };
 
 /// Runs the comparison, and prints its table. Returns false if a value was duplicated or resurrected.
 pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(internal)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(internal)?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(internal)?;
+    let interrupted = interruption().map_err(internal)?;
     // Biased: Ctrl-C also ends the servers of the peers, and that is no failure to report. A signal drops
     // the comparison, and with it the running cluster.
     tokio::select! {
         biased;
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        _ = hangup.recv() => {}
+        () = interrupted => {}
         is_clean = Box::pin(compare(options)) => return is_clean,
     }
     Err(internal(
@@ -110,7 +105,7 @@ fn settings(options: &PeersOptions) -> Result<String, ErrorBody> {
     )];
     for product in [Product::Quorate, Product::Etcd, Product::Valkey] {
         if !options.without.contains(&product) {
-            lines.push(cluster::describe(product)?);
+            lines.push(cluster::describe(product, options)?);
         }
     }
     let sync = machine::fdatasync_p50(&options.dir).map_err(|error| {

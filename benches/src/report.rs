@@ -35,6 +35,10 @@ pub(crate) struct FaultEvent {
 }
 
 impl FaultEvent {
+    pub(crate) fn json(&self) -> Value {
+        json!({ "at": self.at, "took": self.took, "name": self.name, "error": self.error })
+    }
+
     pub(crate) fn text(&self) -> String {
         let outcome = self.error.as_ref().map_or_else(
             || format!("done after {:.1} s", self.took),
@@ -198,20 +202,12 @@ impl RunReport {
             text += &compare::compare(slice::from_ref(other), slice::from_ref(&figures))
                 .text(report.target, self.target);
         }
-        if let Some(path) = &self.run.report {
-            fs::write(path, html::page(&figures))?;
-            let _ = writeln!(text, "report: {}", path.display());
-        }
-        let to_stdout = self.run.json.as_deref() == Some(Path::new("-"));
-        if let Some(path) = self.run.json.as_ref().filter(|_| !to_stdout) {
-            fs::write(path, format!("{figures:#}\n"))?;
-        }
-        if to_stdout {
-            note(&text);
-            writeln!(io::stdout().lock(), "{figures:#}")
-        } else {
-            write!(io::stdout().lock(), "{text}")
-        }
+        let page = self
+            .run
+            .report
+            .as_deref()
+            .map(|path| (path, html::page(&figures)));
+        publish(text, &figures, self.run.json.as_deref(), page)
     }
 
     /// Returns all figures as JSON, with those of the other stores and the ratios to them.
@@ -225,9 +221,7 @@ impl RunReport {
                 "cpu_seconds": used.cpu.as_secs_f64(), "resident_bytes": used.resident,
                 "written_bytes": used.written,
             })).collect::<Value>(),
-            "events": self.events.iter().map(|event| json!({
-                "at": event.at, "took": event.took, "name": event.name, "error": event.error,
-            })).collect::<Value>(),
+            "events": self.events.iter().map(FaultEvent::json).collect::<Value>(),
             "environment": self.environment, "started_unix": self.started,
             "command": command_line(), "series": self.series,
         });
@@ -344,6 +338,28 @@ impl RunReport {
         }
         lines.join("\n") + "\n"
     }
+}
+
+/// Prints `text`, writes `figures` to `json`, and writes an HTML `page` to its path. If `json` is `-`, the
+/// figures go to stdout and the text to stderr.
+pub(crate) fn publish(
+    mut text: String,
+    figures: &Value,
+    json: Option<&Path>,
+    page: Option<(&Path, String)>,
+) -> io::Result<()> {
+    if let Some((path, page)) = page {
+        fs::write(path, page)?;
+        let _ = writeln!(text, "report: {}", path.display());
+    }
+    if json == Some(Path::new("-")) {
+        note(&text);
+        return writeln!(io::stdout().lock(), "{figures:#}");
+    }
+    if let Some(path) = json {
+        fs::write(path, format!("{figures:#}\n"))?;
+    }
+    write!(io::stdout().lock(), "{text}")
 }
 
 fn merge(into: &mut Value, more: Value) {

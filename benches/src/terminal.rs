@@ -1,10 +1,26 @@
-//! Prints notes, errors and tables.
+//! Prints notes, errors and tables, and catches Ctrl-C.
 
 use std::io::{self, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets::NOTHING};
 use quorate_wire::ErrorBody;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Keeps SIGINT, SIGTERM and SIGHUP from ending the process. The future completes once one has arrived.
+pub(crate) fn interruption() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    Ok(async move {
+        tokio::select! {
+            biased; // The order does not matter.
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    })
+}
 
 /// Prints a line on stderr. Ignores errors: a run must not fail because nobody reads its progress.
 pub(crate) fn note(text: &str) {

@@ -17,6 +17,33 @@ const COLLECTION: &str = "records";
 /// The number of fields in a document of workload patch.
 const FIELDS: usize = 20;
 
+/// Connects a client. As with the other drivers, one thread does all work, and only the workload limits
+/// concurrency.
+pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
+    let profile = Profile::load(profile).map_err(|error| tools::body(error.into()))?;
+    let builder = Client::builder(&profile)
+        .runtime(tokio::runtime::Handle::current())
+        .max_in_flight(usize::MAX);
+    builder
+        .connect()
+        .await
+        .map_err(|error| tools::body(error.into()))
+}
+
+/// Prints a warning if a node is a debug build.
+pub(crate) async fn warn_of_unoptimised_nodes(client: &Client) {
+    // The user may lack the right to see the status, and the run does not need it.
+    if let Ok(status) = client.admin().status().await
+        && let Some(node) = status.nodes.iter().find(|node| {
+            node.version
+                .as_ref()
+                .is_some_and(|version| version.ends_with("+debug"))
+        })
+    {
+        crate::terminal::warn_unoptimised(&format!("node {}", node.name));
+    }
+}
+
 /// A client of one bucket, with the quorums of the run.
 #[derive(Debug)]
 pub(crate) struct Quorate {
@@ -32,39 +59,23 @@ pub(crate) struct Quorate {
 impl Quorate {
     /// Connects, and creates the bucket if it does not exist.
     pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
-        let connect = async {
-            // As with the other drivers, one thread does all work. Only the workload limits concurrency.
-            let builder = Client::builder(&Profile::load(profile)?)
-                .runtime(tokio::runtime::Handle::current())
-                .max_in_flight(usize::MAX);
-            let client = builder.connect().await?;
-            let settings = match run.workload {
-                OpMix::E => BucketSettings::new().sorted(),
-                OpMix::Counter => BucketSettings::new().mode(Mode::Counter),
-                OpMix::Patch => BucketSettings::new().mode(Mode::Document),
-                OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
-                    BucketSettings::new()
-                }
-            };
-            let bucket = match client.admin().bucket(&run.bucket).await {
-                Err(error) if error.code() == ErrorCode::UnknownBucket => {
-                    client.admin().create_bucket(&run.bucket, settings).await?
-                }
-                found => found?,
-            };
-            // The user may lack the right to see the status, and the run does not need it.
-            if let Ok(status) = client.admin().status().await
-                && let Some(node) = status.nodes.iter().find(|node| {
-                    node.version
-                        .as_ref()
-                        .is_some_and(|version| version.ends_with("+debug"))
-                })
-            {
-                crate::terminal::warn_unoptimised(&format!("node {}", node.name));
+        let client = connect(profile).await?;
+        let settings = match run.workload {
+            OpMix::E => BucketSettings::new().sorted(),
+            OpMix::Counter => BucketSettings::new().mode(Mode::Counter),
+            OpMix::Patch => BucketSettings::new().mode(Mode::Document),
+            OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
+                BucketSettings::new()
             }
-            Ok((client, bucket.sorted))
         };
-        let (client, is_sorted) = connect.await.map_err(tools::body)?;
+        let bucket = match client.admin().bucket(&run.bucket).await {
+            Err(error) if error.code() == ErrorCode::UnknownBucket => {
+                client.admin().create_bucket(&run.bucket, settings).await
+            }
+            found => found,
+        };
+        let is_sorted = bucket.map_err(tools::body)?.sorted;
+        warn_of_unoptimised_nodes(&client).await;
         Ok(Self {
             client,
             bucket: run.bucket.clone(),
@@ -121,8 +132,10 @@ impl Driver for Quorate {
             let others = if context.is_none() { FIELDS - 1 } else { 0 };
             self.client
                 .patch(&*self.bucket, key, to_patch(&value, others))
-        } else {
+        } else if context.is_some() {
             self.client.put(&*self.bucket, key, value).context(context)
+        } else {
+            tools::without_implicit_context(self.client.put(&*self.bucket, key, value))
         };
         let mut put = put.sort(sort);
         if let Some(w) = self.w {

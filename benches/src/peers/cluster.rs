@@ -49,12 +49,15 @@ const VALKEY_SETTINGS: [&str; 10] = [
 ];
 
 /// Returns a store's version and settings, or an error if the store cannot be measured here.
-pub(super) fn describe(product: Product) -> Result<String, ErrorBody> {
+pub(super) fn describe(product: Product, options: &PeersOptions) -> Result<String, ErrorBody> {
     let name = product.name();
     let (source, settings) = match product {
         Product::Quorate => (
             "it with `cargo install --locked --path node`",
-            "3 nodes of `quorate dev`; N = 3, R = W = 2".to_owned(),
+            format!(
+                "3 nodes of `quorate dev` with the {} engine; N = 3, R = W = 2",
+                options.engine.as_deref().unwrap_or("default")
+            ),
         ),
         Product::Etcd => (
             "the package etcd-server from Debian, or etcd from conda-forge",
@@ -126,15 +129,15 @@ impl LocalCluster {
                 } else {
                     "siblings"
                 };
-                cluster.start_quorate(bucket, mode)?;
+                cluster.start_quorate(options, bucket, mode)?;
                 TargetStore::Quorate
             }
             Contender::Http => {
-                let token = cluster.start_quorate(bucket, "siblings")?;
+                let token = cluster.start_quorate(options, bucket, "siblings")?;
                 TargetStore::Http(cluster.servers(PortGroup::Http, Some(token)))
             }
             Contender::RedisPort => {
-                let token = cluster.start_quorate("redis", "strong")?;
+                let token = cluster.start_quorate(options, "redis", "strong")?;
                 TargetStore::Redis {
                     servers: cluster.servers(PortGroup::Redis, Some(token)),
                     waitaof: None,
@@ -173,7 +176,12 @@ impl LocalCluster {
     }
 
     /// Starts the nodes, and creates a bucket. Returns a bearer token.
-    fn start_quorate(&mut self, bucket: &str, mode: &str) -> Result<String, ErrorBody> {
+    fn start_quorate(
+        &mut self,
+        options: &PeersOptions,
+        bucket: &str,
+        mode: &str,
+    ) -> Result<String, ErrorBody> {
         let mut dev = self.dev();
         for (flag, group) in [
             ("--base-port", PortGroup::Native),
@@ -181,6 +189,9 @@ impl LocalCluster {
             ("--base-redis", PortGroup::Redis),
         ] {
             dev.args([flag, &self.port(group, 0).to_string()]);
+        }
+        if let Some(engine) = &options.engine {
+            dev.args(["--engine", engine]);
         }
         output(dev.arg("--detach"))?;
         for number in 1..=SERVERS {

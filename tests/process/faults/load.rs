@@ -3,6 +3,7 @@
 mod churn;
 mod memory;
 mod peers;
+mod quorums;
 
 use quorate_harness::Dev;
 

@@ -5,7 +5,7 @@
 //! begins again. A directory with any other content is refused.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
@@ -378,10 +378,16 @@ impl DevDirectory {
         let sites = by_site(&nodes);
         let profile = |own: &[&DevNode]| texts::profile(own.iter().map(|node| node.quic));
         if nodes[0].delay.is_some() {
-            let addresses = sites
-                .iter()
-                .map(|(_, own)| own.iter().map(|node| node.quic).collect());
-            let text = Sides(addresses.collect()).to_string();
+            let mut groups = BTreeMap::<_, Vec<_>>::new();
+            for node in &nodes {
+                let group = if sites.len() > 1 {
+                    &node.site
+                } else {
+                    &node.zone
+                };
+                groups.entry(group).or_default().push(node.quic);
+            }
+            let text = Sides(groups.into_values().collect()).to_string();
             replace_file(&self.dir.join(network::SITES_FILE), text.as_bytes(), 0o644)?;
         }
         for (site, own) in sites.iter().filter(|_| sites.len() > 1) {

@@ -14,7 +14,7 @@ use crate::cli::{failure::Failure, files::replace_file};
 
 /// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
 pub(super) const FILE: &str = "cut";
-/// The name of the file that lists the addresses of each site, between which packets are delayed.
+/// The name of the file that lists the addresses of each site or zone, between which packets are delayed.
 pub(super) const SITES_FILE: &str = "sites";
 
 /// The simulated network partitions (cuts) of a dev cluster: which nodes can reach each other.

@@ -83,7 +83,7 @@ pub(crate) struct DevShape {
     /// Create several sites (data centres) with these numbers of nodes, such as eu=3,us=3.
     #[arg(long, conflicts_with = "nodes", value_name = "SITE=N[,SITE=N]")]
     pub(crate) sites: Option<SiteCounts>,
-    /// Simulated one-way latency between sites, such as 40ms.
+    /// Simulated one-way latency between sites, such as 40ms; with a single site, between its zones.
     #[arg(long, value_parser = parse_duration)]
     pub(crate) delay: Option<Duration>,
     /// QUIC port of the first node: 7400 if not given.
