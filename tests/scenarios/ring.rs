@@ -1,6 +1,9 @@
 //! Ring changes, step by step: joining and leaving members that die, an operator whose node dies,
 //! and two operators who do not know of each other.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
 use quorate_core::storage::Table;
 use quorate_ring::Phase;
 use quorate_sim::{
@@ -527,4 +530,73 @@ fn the_trees_follow_the_size_of_the_ring_and_still_repair() {
         assert!(story.world.stored(victim, 0).is_some());
     }
     story.end();
+}
+
+/// Returns the node and the store key of every stored record.
+fn copies(story: &Story) -> BTreeSet<(usize, Bytes)> {
+    let mut copies = BTreeSet::new();
+    for (node, process) in story.world.processes.iter().enumerate() {
+        let records = process.disk.objects().expect("the disk is readable");
+        copies.extend(records.into_iter().map(|(key, _)| (node, key)));
+    }
+    copies
+}
+
+/// Returns a cluster with a spare node, and buckets of several kinds on which the replicas agree.
+fn filled() -> Story {
+    let mut options = Options::calm(79);
+    options.spare = 1;
+    options.workload.keys = 40;
+    let mut story = Story::with(options);
+    story.fill_bucket(0, "strong", 3, 15);
+    story.fill_bucket(0, "single", 1, 15);
+    for key in 0..40 {
+        let (_, answer) = story.put(0, key, None);
+        if key % 2 == 0 {
+            story.put(1, key, Some(answer.seen()));
+        }
+    }
+    story.wait(2_000);
+    story
+}
+
+/// Each change has its own cluster. A node that regained a key which it had once coordinated would add an
+/// actor to the version vector, so the replicas would no longer agree.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn a_ring_change_sends_each_record_once_to_each_new_owner() {
+    for change in [
+        StagedChange::Join {
+            nodes: vec!["n6".to_owned()],
+            zone: None,
+            weight: None,
+        },
+        StagedChange::Leave {
+            node: "n2".to_owned(),
+        },
+        StagedChange::Replace {
+            old: "n3".to_owned(),
+            new: "n6".to_owned(),
+        },
+    ] {
+        let mut story = filled();
+        let before = copies(&story);
+        story.world.writes = <_>::default();
+        story
+            .ring(0, RingRequest::Stage(change.clone()))
+            .expect("it is staged");
+        let digest = story.plan_digest(0).expect("a plan");
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.wait_until_settled();
+        let after = copies(&story);
+        let gained = after.difference(&before).count();
+        assert!(gained > 0 && after.len() == before.len(), "{change:?}");
+        let sent = story.world.writes;
+        assert_eq!(
+            (sent.bulk, sent.whole, sent.delta),
+            (gained, 0, 0),
+            "{change:?}"
+        );
+        story.end();
+    }
 }

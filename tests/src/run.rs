@@ -530,6 +530,7 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.kept.named());
+        faults.extend(&self.pages.counts);
         faults.extend(self.site_oracle.named());
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use quorate_core::model::versions::{Context, ContextKey};
-use quorate_ring::ClusterConfig;
+use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
     ErrorBody, ErrorCode, PageOutcome, PageReply, PageRequest, Request, Response, WriteReply,
 };
 
 use crate::{
     clients::{
-        history::index_of,
+        history::{OpIndex, index_of},
         workload::{Attempt, Call, Heard},
     },
     process::{CLUSTER, CONTEXT_SECRET},
@@ -27,15 +27,28 @@ pub(crate) const WITH_RING_CHANGE: u32 = 150_000;
 /// The pages of a run.
 #[derive(Debug)]
 pub struct PageClients {
-    /// The writes of each page that has no reply yet, by the serial number of its request.
-    open: BTreeMap<u64, Vec<Attempt>>,
+    /// The pages that have no reply yet, by the serial numbers of their requests.
+    open: BTreeMap<u64, OpenPage>,
+    /// The write of each version that any node has created, in order.
+    pub(crate) minted: Vec<OpIndex>,
+    /// How many writes pages have applied or may have applied, and what has raced with them.
+    pub(crate) counts: BTreeMap<&'static str, u64>,
     rng: Rng,
+}
+
+#[derive(Debug)]
+struct OpenPage {
+    attempts: Vec<Attempt>,
+    /// The length of [`PageClients::minted`] when the page was sent.
+    minted_before: usize,
 }
 
 impl PageClients {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             open: BTreeMap::new(),
+            minted: Vec::new(),
+            counts: BTreeMap::new(),
             rng: Rng::new(seed, 0x0c7a),
         }
     }
@@ -116,7 +129,14 @@ impl World {
             Call::Operate,
             Request::Page(page),
         );
-        self.pages.open.insert(page.serial, attempts);
+        let minted_before = self.pages.minted.len();
+        self.pages.open.insert(
+            page.serial,
+            OpenPage {
+                attempts,
+                minted_before,
+            },
+        );
         self.send_request(page);
     }
 
@@ -128,11 +148,14 @@ impl World {
         serial: u64,
         response: &Response,
     ) -> bool {
-        let Some(attempts) = self.pages.open.remove(&serial) else {
+        let Some(page) = self.pages.open.remove(&serial) else {
             return false;
         };
-        for (position, attempt) in attempts.iter().enumerate() {
+        for (position, attempt) in page.attempts.iter().enumerate() {
             let single = if let Response::Page(reply) = response {
+                if reply.outcomes[position] != PageOutcome::Skipped {
+                    self.count_races(config, &page, attempt);
+                }
                 self.single_response(attempt, reply, position)
             } else {
                 error(ErrorCode::Unavailable)
@@ -141,6 +164,23 @@ impl World {
             self.check_reply(node, attempt, single);
         }
         true
+    }
+
+    fn count_races(&mut self, config: &ClusterConfig, page: &OpenPage, attempt: &Attempt) {
+        let Call::Write(index) = attempt.call else {
+            panic!("a page consists of writes")
+        };
+        let key = self.history.op(index).key;
+        let has_rival = self.pages.minted[page.minted_before..]
+            .iter()
+            .any(|other| *other != index && self.history.op(*other).key == key);
+        for (name, applies) in [
+            ("paged_writes", true),
+            ("paged_writes_with_rival", has_rival),
+            ("paged_writes_in_ring_change", config.phase != Phase::Stable),
+        ] {
+            *self.pages.counts.entry(name).or_default() += u64::from(applies);
+        }
     }
 
     fn single_response(&self, attempt: &Attempt, reply: &PageReply, position: usize) -> Response {

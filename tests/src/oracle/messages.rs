@@ -16,11 +16,12 @@ use quorate_core::{
         anti_entropy::TreeMessage,
         fetch::Fetched,
         gc::{GcMessage, GcReadiness},
+        range::{PageAnnex, RangeKind},
         ring::{Progress, RingMessage},
     },
     model::gc_epoch::GcEpoch,
     node::Node,
-    storage::{Table, format, quarantine::META_QUARANTINE_KEY},
+    storage::{RecordKey, Table, format, quarantine::META_QUARANTINE_KEY},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
 use quorate_wire::Response;
@@ -141,7 +142,7 @@ impl World {
             ..
         } = message
         {
-            self.record_taken(node, (from, *id, 0), *epoch, key.token, *gc_epoch);
+            self.record_taken(node, (from, *id, 0), *epoch, key.token, Some(*gc_epoch));
         } else if let Message::Handoff { id, epoch, request } = message {
             for (position, sent) in request.records.iter().enumerate() {
                 self.record_taken(
@@ -149,20 +150,26 @@ impl World {
                     (from, *id, position),
                     *epoch,
                     sent.key.token,
-                    sent.gc_epoch,
+                    Some(sent.gc_epoch),
                 );
             }
+        } else if let Message::ReadRange { id, epoch, request } = message
+            && let RangeKind::Digest { .. } = request.kind
+            // A digest names only its first record.
+            && let Some(first) = RecordKey::parse(&request.keys.start)
+        {
+            self.record_taken(node, (from, *id, 0), *epoch, first.token, None);
         }
     }
 
-    /// Records that a node is asked to store a record.
+    /// Records that a node is asked to store a record or, without a GC epoch, to confirm one that it has.
     fn record_taken(
         &mut self,
         node: usize,
         asked: RecordInRequest,
         epoch: RingEpoch,
         token: u64,
-        gc_epoch: GcEpoch,
+        gc_epoch: Option<GcEpoch>,
     ) {
         let process = &self.processes[node];
         let Some(config) = process
@@ -178,7 +185,9 @@ impl World {
         // A node that lost its data directory must refuse records that were read before the loss.
         let lost = self.rings.lost(process.id);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
-        let least = least.filter(|least| config.suspends(process.id) && gc_epoch < *least);
+        let least = least.filter(|least| {
+            config.suspends(process.id) && gc_epoch.is_some_and(|read| read < *least)
+        });
         let known = config.epoch.max(epoch);
         let new = Taken {
             known,
@@ -238,6 +247,13 @@ impl World {
                     .try_for_each(|(position, _)| {
                         self.receipt(node, machine.view().config(), (to, *id, position))
                     })
+            }
+            Message::RangePage { id, page }
+                if page
+                    .iter()
+                    .any(|page| matches!(page.annex, Some(PageAnnex::Digest { .. }))) =>
+            {
+                self.receipt(node, machine.view().config(), (to, *id, 0))
             }
             Message::Forwarded { response, .. } => {
                 self.counters.record_answer(response);
@@ -648,5 +664,66 @@ impl World {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{
+        message::range::{RangePage, ReadRange},
+        storage::scan::StoreRange,
+    };
+
+    use super::*;
+    use crate::story::{
+        Story,
+        admin::{Stage, commit},
+    };
+
+    /// Returns the promise that an owner breaks if it confirms a digest that arrived before `meanwhile`.
+    fn confirm_digest_after(meanwhile: fn(&mut Story, usize)) -> Option<&'static str> {
+        let mut story = Story::begin(1);
+        let owner = story.owner(0, 0);
+        let holder = story.world.processes[story.owner(0, 1)].id;
+        let id = RpcId(u64::MAX);
+        let kind = RangeKind::Digest {
+            expected: 0,
+            only: None,
+        };
+        let keys = StoreRange {
+            start: story.world.layout.record_keys[0].store_key(),
+            ..StoreRange::default()
+        };
+        let request = Box::new(ReadRange::new(kind, keys, 1));
+        let epoch = story.config().epoch;
+        story
+            .world
+            .record_received(owner, holder, &Message::ReadRange { id, epoch, request });
+        meanwhile(&mut story, owner);
+        let page = Box::new(Ok(RangePage {
+            annex: Some(PageAnnex::Digest {
+                hashes: vec![0],
+                share: 0,
+            }),
+            ..RangePage::default()
+        }));
+        let machine = story.world.processes[owner].machine.take().unwrap();
+        story
+            .world
+            .check_said(owner, &machine, holder, &Message::RangePage { id, page });
+        story.world.broken.as_ref().map(|broken| broken.promise)
+    }
+
+    #[test]
+    fn the_reply_to_a_digest_is_checked_as_a_receipt() {
+        assert_eq!(confirm_digest_after(|story, _| story.wait(100)), None);
+        let after_leaving = confirm_digest_after(|story, owner| {
+            let digest = story.stage(owner, &[(Stage::Leave, owner)]);
+            story.ring(owner, commit(&digest)).unwrap();
+            story.wait_until_settled();
+        });
+        assert_eq!(after_leaving, Some(receipts::PROMISE));
+        let unregistered = confirm_digest_after(|story, owner| story.world.begin_life(owner));
+        assert_eq!(unregistered, Some(receipts::PROMISE));
     }
 }

@@ -231,6 +231,7 @@ impl World {
             return;
         };
         self.message_oracle.minted(node, index);
+        self.pages.minted.push(index);
         self.time_value(index);
         let number = self.history.op(index).key;
         let is_owner = self.layout.owners[index_of(number)].contains(&node);

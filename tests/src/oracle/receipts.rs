@@ -4,7 +4,7 @@
 //! ring: the coordinator would count the wrong owners. A node acknowledges nothing before another
 //! member has registered its process, because an old directory would be quarantined with everything in
 //! it. A coordinator that knows of a lost directory does not count what that directory acknowledged,
-//! nor what it has quarantined itself.
+//! nor what it has quarantined itself. The reply to a cleanup's digest is an acknowledgement too.
 
 use quorate_ring::RingEpoch;
 

@@ -1,11 +1,11 @@
 //! Counts how many writes to replicas are whole records, and how many are deltas.
 
 use quorate_core::{
-    message::{Message, strong::StrongRequest},
+    message::{Message, anti_entropy::TreeMessage, range::PageAnnex, strong::StrongRequest},
     storage::format,
 };
 
-/// The `Replicate` and `Accept` messages that nodes have sent.
+/// The records that nodes have sent in `Replicate` and `Accept` messages, and in bulk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeltaCounts {
     /// The number of whole records.
@@ -16,11 +16,14 @@ pub struct DeltaCounts {
     pub base_missing: u64,
     /// The size of all records and deltas, in bytes.
     pub bytes: usize,
+    /// The records in transfers, handoffs and anti-entropy, which the other fields exclude.
+    pub bulk: usize,
 }
 
 impl DeltaCounts {
     /// Counts a message if it brings a write to a replica, or refuses a delta.
     pub fn record(&mut self, message: &Message) {
+        self.bulk += bulk_records(message);
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));
         if let Message::Replicate { record, .. }
         | Message::Strong {
@@ -33,5 +36,29 @@ impl DeltaCounts {
             self.whole += u64::from(!is_delta);
             self.bytes += record.len();
         }
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the rest moves no records in bulk"
+)]
+fn bulk_records(message: &Message) -> usize {
+    match message {
+        Message::RangePage { page, .. } => page
+            .iter()
+            .filter(|page| matches!(page.annex, Some(PageAnnex::Transfer { .. })))
+            .map(|page| page.rows.len())
+            .sum(),
+        Message::Handoff { request, .. } => request.records.len(),
+        Message::Tree {
+            body: TreeMessage::Push { records },
+            ..
+        } => records.len(),
+        Message::Tree {
+            body: TreeMessage::Pulled { records },
+            ..
+        } => records.len(),
+        _ => 0,
     }
 }

@@ -116,12 +116,15 @@ impl Comparison {
             return None;
         };
         if hashes != [digest(&offers)] {
-            // The scan may have ended in a partition between those of the page.
+            // The scan may have spent its limit on partitions between those of the page. If it has not even
+            // left the first partition, that has so many other records that sending is cheaper than scanning.
             if let Some(stop) = stop {
                 let partitions = cx.cluster.ring.partitions();
                 let partition = |key: &Bytes| partitions.of(Token::new(token_of(key))).0;
-                let reached =
-                    offers.partition_point(|offer| partition(&offer.store_key) <= partition(&stop));
+                let first = partition(&offers.first()?.store_key);
+                let reached = offers.partition_point(|offer| {
+                    offer.store_key <= stop || partition(&offer.store_key) == first
+                });
                 self.ask(cx, owner, offers.split_off(reached));
             }
             hashes.sort_unstable();

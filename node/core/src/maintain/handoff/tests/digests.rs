@@ -93,6 +93,22 @@ fn a_scan_that_stops_early_continues_with_the_next_partition() {
 }
 
 #[test]
+fn a_scan_that_stops_inside_a_later_partition_causes_no_record_to_be_sent() {
+    for scanned in 100..104 {
+        let mut fixture = former_owner("value");
+        let reads = fixture.range_reads();
+        agree(&mut fixture, &reads[1..]);
+        let hashes = stored_hashes(&fixture)[..scanned].to_vec();
+        let (stop, _) = fixture.table(Table::Objects).remove(scanned - 1);
+        reply(&mut fixture, &reads[0], hashes, Some(stop));
+        let rest = fixture.range_reads();
+        agree(&mut fixture, &rest);
+        assert_eq!(fixture.handoffs(), []);
+        assert_eq!(fixture.table(Table::Objects), []);
+    }
+}
+
+#[test]
 fn no_digest_crosses_a_ring_change() {
     let mut fixture = former_owner("value");
     let reads = fixture.range_reads();
