@@ -34,18 +34,19 @@ fn wait_until_bucket_is_dropped(dev: &Dev) {
 fn an_injected_delay_is_found_unless_the_quorums_overlap() {
     let dev = Dev::idle();
     let up = dev
-        .launch(&words("--detach --nodes 2 --zones 2 --delay 300ms"))
+        .launch(&words("--detach --nodes 2 --zones 2 --delay 150ms"))
         .output()
         .unwrap();
     assert!(up.status.success(), "{up:?}");
+    dev.wait_until_settled();
     // A stall of the machine can hide the delay or add to it, so each bound may come from another run.
     let (mut was_stale, mut was_fresh) = (false, false);
-    wait_until("reads are stale after 50 ms, and fresh after 500", || {
+    wait_until("reads are stale after 30 ms, and fresh after 500", || {
         let rows = measure(&dev, &[])?;
         assert_eq!(rows.len(), 4, "two nodes hold two replicas");
         assert!(rows[1..].iter().all(|row| row["stale_reads"] == 0));
         let oldest = rows[0]["by_age"].as_array().unwrap().last().unwrap();
-        was_stale |= rows[0]["oldest_stale_us"].as_u64() >= Some(50_000);
+        was_stale |= rows[0]["oldest_stale_us"].as_u64() >= Some(30_000);
         was_fresh |= is_positive(&oldest["reads"]) && oldest["stale_reads"] == 0;
         (was_stale && was_fresh)
             .then_some(())
