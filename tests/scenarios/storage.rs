@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_sim::{Options, story::Story};
+use quorate_sim::{Options, story::Story, world::disk::Disk};
 use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
@@ -84,6 +84,30 @@ fn lost_blocks_wait_for_the_replica_that_has_their_records() {
             .all(|node| story.world.record(*node, KEY).is_some())
     );
     assert_eq!(story.get(b, KEY, 3).ops(), [first]);
+    story.end();
+}
+
+/// The same block is lost again when its refill has already fetched the record.
+#[test]
+fn a_block_that_is_lost_again_before_its_gap_closes_is_fetched_again() {
+    let mut story = Story::begin(263);
+    let a = story.owner(KEY, 0);
+    let (first, _) = story.put(a, KEY, None);
+    story.wait(1_000);
+    let run_until = |story: &mut Story, is_reached: &dyn Fn(&Disk) -> bool| {
+        let reached = (0..100_000).any(|_| {
+            story.world.run_until(story.world.now + 50_000);
+            is_reached(&story.world.processes[a].disk)
+        });
+        assert!(reached, "within five simulated seconds");
+    };
+    story.world.lose_block(a, KEY);
+    let close = story.world.processes[a].disk.gaps()[0].close();
+    run_until(&mut story, &|disk| disk.is_writing(close.key()));
+    story.world.lose_block(a, KEY);
+    run_until(&mut story, &|disk| disk.gaps().is_empty());
+    assert!(story.world.record(a, KEY).is_some());
+    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
     story.end();
 }
 

@@ -136,6 +136,8 @@ pub(crate) struct Replica {
     pub(crate) watches: Watches,
     /// The last write that the store has completed or refused.
     last_ended: Ticket,
+    /// The last store command before the latest gap. Reads up to this one may return a lost record.
+    last_before_gap: Ticket,
     store_bytes: usize,
     /// Total bytes of the values from other nodes that wait in queues, over all keys.
     /// Without a limit, a slow disk would fill the memory.
@@ -178,6 +180,7 @@ impl Replica {
             slice: Slice::default(),
             watches: Watches::default(),
             last_ended: Ticket(0),
+            last_before_gap: Ticket(0),
             store_bytes: 0,
             queued_bytes: 0,
             commands: VecDeque::new(),
@@ -418,11 +421,15 @@ impl Replica {
         self.watches = Watches::default();
     }
 
-    /// Stores the pieces of the keys that are being written again, because the store may have lost them.
-    pub(crate) fn rewrite_pieces(&mut self, tickets: &mut u64) {
+    /// Stops relying on what the store has held so far. A lost record that still looked stored would never be
+    /// refetched, so this clears the cache, and repeats the reads and writes in progress.
+    pub(crate) fn on_gap_opened(&mut self, tickets: &mut u64) {
+        self.forget_cached();
+        self.last_before_gap = Ticket(*tickets);
         let mut entries = std::mem::take(&mut self.entries);
         for (location, entry) in &mut entries {
-            if entry.invalidate_pieces() {
+            if !entry.writes.is_empty() && matches!(entry.latest, Held::Present(_)) {
+                entry.invalidate_pieces();
                 self.store_latest_state(tickets, entry, location, None, <_>::default());
             }
         }

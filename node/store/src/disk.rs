@@ -131,6 +131,7 @@ impl DiskEngine {
             sequence: last,
             unsynced: false,
             meta: None,
+            earlier_gaps: <_>::default(),
             written_bytes: 0,
             options,
             directory,

@@ -42,6 +42,8 @@ pub struct MemoryEngine {
     limbo: Option<Vec<Write>>,
     dead: Option<String>,
     armed: Armed,
+    /// Every gap since the engine was opened, also the closed ones.
+    earlier_gaps: BTreeSet<Gap>,
 }
 
 /// The content of a data directory. A clone of it is a copy of the directory.
@@ -143,6 +145,7 @@ impl MemoryEngine {
 
     /// Opens the engine again after a crash.
     pub fn reopen(&mut self) -> Opened {
+        self.earlier_gaps = self.gaps().collect();
         let mut opened = Opened::default();
         if std::mem::take(&mut self.armed.refuse_open) {
             let mark = self.image.mark;
@@ -276,7 +279,9 @@ impl MemoryEngine {
             .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
-        writes.push(gap.open());
+        let gaps = gap.distinct_from(&self.earlier_gaps);
+        self.earlier_gaps.extend(&gaps);
+        writes.extend(gaps.into_iter().map(Gap::open));
         self.apply(&writes);
         self.sync();
     }

@@ -208,10 +208,7 @@ impl Parts {
         for gap in gaps {
             if !shared.cluster.gaps.contains(&gap) {
                 shared.cluster.gaps.push(gap);
-                // Clear the cache: a lost record that is still cached would look stored, and never be
-                // refetched.
-                shared.replica.forget_cached();
-                shared.replica.rewrite_pieces(shared.out.ticket_counter());
+                shared.replica.on_gap_opened(shared.out.ticket_counter());
                 self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
                 self.damage_totals.found += 1;
             }

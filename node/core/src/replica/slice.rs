@@ -76,7 +76,8 @@ impl Replica {
         self.end_slice(tickets);
     }
 
-    /// Handles a read that the store has completed. Keys beyond the end of `values` are read again.
+    /// Handles a read that the store has completed. Keys beyond the end of `values` are read again, and so
+    /// are all keys if the store has lost records meanwhile.
     pub(crate) fn handle_read(
         &mut self,
         tickets: &mut u64,
@@ -89,7 +90,7 @@ impl Replica {
         let mut values = values.into_iter();
         self.begin_slice();
         for location in load.locations {
-            match values.next() {
+            match values.next().filter(|_| self.last_before_gap < ticket) {
                 Some(value) => self.on_key_loaded(tickets, location, value),
                 None => self.load_key(tickets, location, !load.is_urgent),
             }

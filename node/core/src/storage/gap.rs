@@ -5,7 +5,11 @@
 //! every store reports an absent key in it as unreadable. Records that are present are read as usual,
 //! and scans return them.
 //!
+//! The node tells losses apart by their gaps, so a store never opens the same gap twice in one process.
+//!
 //! Not decided here: when the node deletes that marker (`rebalance::refill`).
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -80,6 +84,27 @@ impl Gap {
         }
     }
 
+    /// Returns gaps that together cover this one, and of which none is in `earlier`.
+    ///
+    /// A gap that equals an earlier one would be closed by the refill of the earlier loss, which may already
+    /// have passed the newly lost records. So the gap is widened, or split if it has all tokens.
+    #[must_use]
+    pub fn distinct_from(mut self, earlier: &BTreeSet<Self>) -> Vec<Self> {
+        while earlier.contains(&self) {
+            if self.last < u64::MAX {
+                self.last += 1;
+            } else if self.first > 0 {
+                self.first -= 1;
+            } else {
+                let (mut lower, mut upper) = (self, self);
+                lower.last = u64::MAX / 2;
+                upper.first = lower.last + 1;
+                return [lower.distinct_from(earlier), upper.distinct_from(earlier)].concat();
+            }
+        }
+        vec![self]
+    }
+
     /// Returns the write that closes this gap. Missing keys in its token range then count as absent again,
     /// not as unreadable.
     #[must_use]
@@ -147,6 +172,19 @@ mod tests {
             [7, 8].map(|id| gap.check_absent(&key(id)).is_ok()),
             [false, true]
         );
+    }
+
+    #[test]
+    fn each_loss_of_the_same_range_gets_new_gaps_that_cover_it() {
+        for lost in [GAP, Gap::new(1, u64::MAX), Gap::new(0, u64::MAX)] {
+            let mut earlier = BTreeSet::new();
+            for _ in 0..5 {
+                let gaps = lost.distinct_from(&earlier);
+                assert!(gaps[0].first <= lost.first && lost.last <= gaps[gaps.len() - 1].last);
+                assert!(gaps.windows(2).all(|two| two[1].first - 1 <= two[0].last));
+                assert!(gaps.into_iter().all(|gap| earlier.insert(gap)));
+            }
+        }
     }
 
     #[test]

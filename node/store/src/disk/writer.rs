@@ -4,7 +4,7 @@
 //! copy is the only way to repair it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -45,6 +45,8 @@ pub(crate) struct Writer {
     /// An in-memory copy of the `Meta` table, without quarantined records. None until the table has
     /// been read.
     pub(crate) meta: Option<BTreeMap<Bytes, Bytes>>,
+    /// Every gap since the engine was opened, also the closed ones: the node learns late of their closing.
+    pub(crate) earlier_gaps: BTreeSet<Gap>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(crate) written_bytes: u64,
     pub(crate) options: DiskOptions,
@@ -205,9 +207,10 @@ impl Writer {
         }
     }
 
-    fn publish_gaps(&self) {
+    fn publish_gaps(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
-        let gaps = keys.filter_map(|key| Gap::parse(key)).collect();
+        let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse(key)).collect();
+        self.earlier_gaps.extend(&gaps);
         *self
             .reader
             .gaps

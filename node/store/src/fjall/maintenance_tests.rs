@@ -293,6 +293,22 @@ fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
 }
 
 #[test]
+fn closing_a_gap_does_not_hide_a_second_loss_of_the_same_range() {
+    let (dir, mut engine, _) = filled(options());
+    let [first, _] = [1, 2].map(|version| {
+        let table = table_of(&mut engine, &versions(KEYS..KEYS + 100, version));
+        damage(&table, &value(650, version)[..32]);
+        assert!(get(&engine, 650).is_err());
+        let kept = dir.path().join(format!("engine.damaged-{version}"));
+        until("the file is replaced", || kept.exists());
+        engine.flush().unwrap();
+        engine.reader.gaps()[0]
+    });
+    engine.commit(&[first.close()], Persist::Now).unwrap();
+    assert!(get(&engine, 650).is_err(), "it is not absent");
+}
+
+#[test]
 fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
     let (dir, mut engine, _) = filled(options());
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));

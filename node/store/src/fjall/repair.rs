@@ -195,6 +195,11 @@ fn make_up_for(writer: &Writer, keyspace: &Keyspace, lost: &Lost) -> Vec<Write> 
         table,
         key: Bytes::copy_from_slice(key),
     };
+    let open = |gap: Gap| {
+        gap.distinct_from(&writer.earlier_gaps)
+            .into_iter()
+            .map(Gap::open)
+    };
     let first = lost.start();
     let end = lost.end();
     let meets = |table: Table| first[0] <= table as u8 && table as u8 <= end[0];
@@ -217,7 +222,7 @@ fn make_up_for(writer: &Writer, keyspace: &Keyspace, lost: &Lost) -> Vec<Write> 
     {
         let buckets = writer.reader.buckets().list();
         let gaps = layout::gaps(table, &first[..]..=&end[..], buckets.as_deref());
-        batch.extend(gaps.into_iter().map(Gap::open));
+        batch.extend(gaps.into_iter().flat_map(open));
     }
     let quarantine = engine_key(Table::Meta, QUARANTINE_PREFIX);
     if meets(Table::Meta) && !(first.starts_with(&quarantine) && end.starts_with(&quarantine)) {
@@ -234,7 +239,7 @@ fn make_up_for(writer: &Writer, keyspace: &Keyspace, lost: &Lost) -> Vec<Write> 
     // Any gap invalidates the derived tables. The Merkle sums need none: they are whole in memory.
     let needs_gap = |table: Table| table.is_derived() && table != Table::Trees && meets(table);
     if Table::ALL.into_iter().any(needs_gap) {
-        batch.push(Gap::new(0, 0).open());
+        batch.extend(open(Gap::new(0, 0)));
     }
     if meets(Table::Trees) {
         batch.push(delete(Table::Trees, SEAL_KEY));

@@ -6,7 +6,7 @@
 )]
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeUuid};
 
 use crate::{
     effect::event::Event,
@@ -15,7 +15,8 @@ use crate::{
         fetch::{Fetch, Fetched},
     },
     model::gc_epoch::GcEpoch,
-    node::fixture::{Fixture, node},
+    node::fixture::{Fixture, moving, node},
+    storage::{Table, Write, gap::Gap},
 };
 
 const ROTTEN: Bytes = Bytes::from_static(b"rotten");
@@ -149,4 +150,69 @@ fn a_copy_over_a_damaged_record_does_not_count() {
     let (state, suspect) = answers(&mut fixture).remove(0);
     assert!(matches!(state, ReplicaState::Present(_)));
     assert!(suspect, "older versions may be lost");
+}
+
+#[test]
+fn a_recovery_stores_nothing_on_a_node_that_has_lost_the_key_and_cleaned_up() {
+    let mut fixture = Fixture::new(4);
+    let key = fixture.key(true);
+    let switched = moving(&fixture.config(), &[2, 3, 4]).switched(|_| NodeUuid::ANY);
+    fixture.adopt(&switched);
+    fixture.plant(&key, ROTTEN);
+    read(&mut fixture, &key);
+    let asked = questions(&mut fixture);
+    assert_eq!(asked.len(), 3);
+    fixture.adopt(&switched.settled(|_| NodeUuid::ANY));
+    fixture.pass(3_000);
+    assert!(fixture.node.parts.rebalance.is_clean());
+    let record = fixture.record(&key, "kept");
+    for question in asked {
+        answer(
+            &mut fixture,
+            question,
+            ReplicaState::Present(record.clone()),
+        );
+    }
+    assert_eq!(fixture.raw(&key), None);
+}
+
+/// Lets the store lose a record before the node learns of its read or write, and then sends the record again.
+fn is_refetched_record_stored(is_being_read: bool) -> bool {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let record = fixture.record(&key, "kept");
+    let copy = |fixture: &Fixture| Message::Replicate {
+        id: RpcId(2),
+        epoch: fixture.config().epoch,
+        key: fixture.record_key(&key),
+        record: record.clone(),
+        gc_epoch: GcEpoch::ZERO,
+    };
+    fixture.hold_disk();
+    if is_being_read {
+        fixture.holds_reads = true;
+        fixture.plant(&key, record.clone());
+        read(&mut fixture, &key);
+    } else {
+        fixture.hear(2, copy(&fixture));
+    }
+    assert!(fixture.raw(&key).is_some());
+    fixture.write(vec![Write::Delete {
+        table: Table::Objects,
+        key: fixture.record_key(&key).store_key(),
+    }]);
+    fixture.node.handle_gaps(vec![Gap::new(0, u64::MAX)]);
+    fixture.hear(3, copy(&fixture));
+    fixture.release_disk();
+    fixture.raw(&key).is_some()
+}
+
+#[test]
+fn a_read_from_before_a_gap_does_not_make_a_lost_record_look_stored() {
+    assert!(is_refetched_record_stored(true));
+}
+
+#[test]
+fn a_write_from_before_a_gap_does_not_make_a_lost_record_look_stored() {
+    assert!(is_refetched_record_stored(false));
 }

@@ -1,5 +1,7 @@
 //! Work on a small bucket beside a large one. The tests count the records that the store reads.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_wire::{BucketOptions, IndexInfo};
 
@@ -134,6 +136,36 @@ fn a_drop_goes_on_after_a_restart() {
         "one page of the scrub"
     );
     assert_eq!(records(&fixture, small), 0);
+    assert_trees_are_right(&fixture);
+}
+
+#[test]
+fn a_stored_leaf_includes_no_bucket_that_the_seal_lacks() {
+    let mut fixture = Fixture::new(3);
+    change_buckets(&mut fixture, |catalogue| {
+        catalogue
+            .create(node(2), "small", &BucketOptions::default(), &ring_for(3))
+            .unwrap();
+    });
+    let cluster = &fixture.node.shared.cluster;
+    let small = cluster.catalogue.find("small").unwrap();
+    let depth = cluster.tree_depth();
+    let by_leaf: BTreeMap<u32, String> = (0..SMALL)
+        .map(|number| {
+            let key = cluster.record_key(&small, &number.to_string().into(), &[]);
+            (depth.leaf_of(key.token), number.to_string())
+        })
+        .collect();
+    let neighbour = fixture.key_with(|key, _| by_leaf.contains_key(&depth.leaf_of(key.token)));
+    let leaf = depth.leaf_of(fixture.record_key(&neighbour).token);
+    fixture.put(&neighbour, |write| write.w = Some(1));
+    fixture.pass(3_000);
+    // No time passes until the restart, so the seal lists only the neighbour's bucket.
+    put_small(&mut fixture, &by_leaf[&leaf]);
+    fixture.put(&neighbour, |write| write.w = Some(1));
+    drop_small(&mut fixture);
+    fixture.restart();
+    fixture.pass(10_000);
     assert_trees_are_right(&fixture);
 }
 

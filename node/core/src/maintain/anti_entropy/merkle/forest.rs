@@ -381,6 +381,7 @@ impl Forest {
             return None;
         };
         self.placements.insert(bucket, placement);
+        self.saved.unsealed.insert(bucket);
         Some(placement)
     }
 

@@ -69,7 +69,11 @@ impl ReadOp {
                 }
             }
         }
-        let recovery = self.own_suspect && self.damage.is_some() && self.others_answered(cx);
+        // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
+        let recovery = self.own_suspect
+            && self.damage.is_some()
+            && cx.cluster.is_owned_here(&self.record_key)
+            && self.others_answered(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);

@@ -415,6 +415,11 @@ impl Forest {
             self.saved.is_renewed = true;
             self.saved.sealed = seal;
         }
+        if let Some(sealed) = &self.saved.sealed {
+            self.saved
+                .unsealed
+                .retain(|id| self.placements.contains_key(id) && !sealed.contains_key(id));
+        }
         if leaves.len() < BATCH_LEAVES {
             SAVE_PAUSE
         } else {

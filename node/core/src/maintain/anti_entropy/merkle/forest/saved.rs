@@ -1,6 +1,6 @@
 //! Tracks which Merkle leaf hashes are on disk. `persistence` reads and writes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_ring::Placement;
@@ -19,6 +19,8 @@ pub(super) struct Saved {
     /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
     /// declares the hashes valid. `None` without a seal.
     pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
+    /// The buckets that the hashes in memory include, and that no stored seal has listed yet.
+    pub(super) unsealed: BTreeSet<BucketId>,
     /// True once this process has renewed the marker that declares the stored hashes valid.
     pub(super) is_renewed: bool,
     /// True while the disk may have a seal that no longer holds. Every batch then deletes it.
@@ -48,6 +50,7 @@ impl Default for Saved {
         Self {
             load: Some(Bytes::from_static(&[0])),
             sealed: None,
+            unsealed: BTreeSet::new(),
             is_renewed: false,
             is_seal_void: false,
             has_unreadable: false,
@@ -69,11 +72,11 @@ impl Saved {
         }
     }
 
-    /// True if the stored leaf hashes may include records of this bucket. That requires the bucket to be
-    /// listed in their validity marker (the seal); otherwise a restart would not notice that it was dropped.
+    /// True if a write to this bucket may store the hash of its leaf. The seal must list that bucket, and any
+    /// other that may have records in the leaf. Otherwise a restart would not notice that one was dropped.
     pub(super) fn may_include(&self, bucket: BucketId) -> bool {
         let next = self.saving.as_ref().and_then(|saving| saving.seal.as_ref());
         let mut seals = self.sealed.iter().chain(next);
-        seals.all(|seal| seal.contains_key(&bucket))
+        seals.all(|seal| self.unsealed.is_empty() && seal.contains_key(&bucket))
     }
 }
