@@ -318,3 +318,36 @@ fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
         assert!(has_no_rows(&hits));
     }
 }
+
+#[test]
+fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
+    let mut options = Options::calm(1);
+    options.limits.tombstone_age = Duration::from_secs(5);
+    options.limits.gc_interval = Duration::from_secs(1);
+    let mut hits = Hits::with(options, 0);
+    let node = hits.owners[0];
+    let wait_ms =
+        |hits: &Hits| (hits.story.world.fold_deadline() - hits.story.world.now) / 1_000_000;
+    let usual_ms = wait_ms(&hits);
+    hits.story.world.processes[node].clock.set_offset(160_000);
+    hits.story.wait(2_000);
+    assert_eq!(wait_ms(&hits), usual_ms);
+
+    hits.story.world.crash(node, None);
+    hits.story.world.start(node);
+    let retry = WriteRequest {
+        retry: true,
+        resent: true,
+        ..hits.increment(1)
+    };
+    hits.write(node, Request::Put(retry));
+    let deadline = hits.story.world.fold_deadline();
+    let is_folded = |hits: &Hits| hits.stored(node).unwrap().duplicates.is_empty();
+    hits.story.wait(usual_ms);
+    assert!(!is_folded(&hits));
+    while !is_folded(&hits) {
+        assert!(hits.story.world.now < deadline);
+        hits.story.wait(1_000);
+    }
+    assert_eq!(hits.value(), Some(2));
+}

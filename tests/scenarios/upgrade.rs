@@ -2,7 +2,13 @@
 
 use quorate_core::storage::{Table, ring::META_VERSION_KEY};
 use quorate_ring::ClusterVersion;
-use quorate_sim::{Options, story::Story};
+use quorate_sim::{
+    Options,
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+};
 use quorate_wire::{
     ErrorBody, ErrorCode, MaintenanceRequest, Request, Response, upgrade::UpgradeState,
 };
@@ -96,4 +102,22 @@ fn an_interrupted_finalization_is_completed_through_another_node() {
     assert_eq!(story.config().version, ClusterVersion::OLDEST);
     finalize(&mut story, 2).unwrap();
     assert_eq!(story.config().version, ClusterVersion::NEWEST);
+}
+
+#[test]
+fn finalizing_does_not_wait_for_a_dead_node_whose_return_is_staged() {
+    let mut story = upgraded(7502);
+    story.world.crash(4, None);
+    story.wait(10_000);
+    let digest = story.stage(0, &[(Stage::Remove, 4)]);
+    story.ring(0, commit(&digest)).unwrap();
+    story.wait_until_settled();
+    story.stage(0, &[(Stage::Join, 4)]);
+    // A restart forgets that the node was down.
+    for node in 0..4 {
+        story.world.crash(node, None);
+        story.world.start(node);
+    }
+    story.wait(10_000);
+    finalize(&mut story, 0).unwrap();
 }

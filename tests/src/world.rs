@@ -639,6 +639,7 @@ impl World {
         let Some(machine) = &mut process.machine else {
             return;
         };
+        self.counters.record_guess(machine, moment);
         match input {
             Input::Cancel(_) => machine.handle_cancel(moment, &cancelled),
             Input::Request(attempt) => {

@@ -7,7 +7,11 @@ pub(crate) mod members;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::storage::{RecordKey, Table, format};
+use quorate_core::{
+    effect::api::Moment,
+    node::Node,
+    storage::{RecordKey, Table, format},
+};
 use quorate_ring::Token;
 use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Limit, Request, Response, Update, WriteRequest,
@@ -84,6 +88,8 @@ pub(crate) struct CounterClients {
     read: Vec<(usize, i64, Bytes)>,
     /// `tombstone_age`, in nanoseconds.
     age: u64,
+    /// The latest time that a node has guessed before it knew the cluster's time, in unix milliseconds.
+    guessed_ms: u64,
     pub(crate) folds: u64,
     /// When each node last adopted a configuration.
     adopted_at: BTreeMap<usize, u64>,
@@ -118,6 +124,7 @@ impl CounterClients {
             members: <_>::default(),
             read: Vec::new(),
             age: nanos(options.limits.tombstone_age),
+            guessed_ms: 0,
             folds: 0,
             adopted_at: BTreeMap::new(),
         }
@@ -155,6 +162,14 @@ impl CounterClients {
             return None;
         };
         Some((&mut self.counters[counter][k], began))
+    }
+
+    /// Records the date that a node would give an increment, if it can only guess the time.
+    pub(crate) fn record_guess(&mut self, machine: &Node, now: Moment) {
+        let view = machine.view();
+        if view.time_ms(now).is_none() {
+            self.guessed_ms = self.guessed_ms.max(view.guessed_time_ms(now));
+        }
     }
 
     /// Records that a node has applied an operation.
@@ -540,6 +555,17 @@ impl World {
         })
     }
 
+    /// Returns the simulated time by which a healthy cluster must have folded all increments so far. Their age
+    /// counts from their dates, which are in the future if a node had to guess them from a fast clock.
+    #[must_use]
+    pub const fn fold_deadline(&self) -> u64 {
+        let ahead_ms = self
+            .counters
+            .guessed_ms
+            .saturating_sub(self.true_ms(self.now));
+        self.now + ahead_ms * (SECOND / 1_000) + self.counters.age + 120 * SECOND
+    }
+
     /// After all faults have ended: waits until the counters are folded, if tombstones are collected in this
     /// run. Then every acknowledged increment must count.
     pub(crate) fn read_counters(&mut self) -> CheckResult {
@@ -548,7 +574,7 @@ impl World {
         }
         self.read_each_counter()?;
         self.outlive_counters();
-        let limit = self.now + self.counters.age + 120 * SECOND;
+        let limit = self.fold_deadline();
         while let Some(detail) = self
             .unfolded_counter()
             .filter(|_| self.counters.age < 60 * SECOND && self.broken.is_none())

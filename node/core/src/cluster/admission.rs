@@ -65,6 +65,12 @@ impl Cluster {
                 self.gossip.remove(node);
             }
         }
+        // Gossip does not watch a dead member of the old ring, which would count as up once it is let in.
+        for &node in &self.staged_joins {
+            if self.config.member(node).is_some() {
+                self.gossip.add(self.now.mono, node);
+            }
+        }
         barred.retain(|node| !self.staged_joins.contains(node));
         for &node in barred.difference(&self.barred) {
             out.push(Output::Disconnect(node));

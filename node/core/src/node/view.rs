@@ -489,6 +489,12 @@ impl<'a> View<'a> {
         self.shared.clock.confirmed_ms(now)
     }
 
+    /// The cluster's time in unix milliseconds, or else the guess with which this node dates writes.
+    #[must_use]
+    pub fn guessed_time_ms(self, now: Moment) -> u64 {
+        self.shared.clock.estimated_time_ms(now)
+    }
+
     /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn gauges(self) -> Gauges {

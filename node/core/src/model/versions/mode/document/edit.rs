@@ -192,11 +192,16 @@ impl Editor<'_> {
     /// Puts `content` in the place of the entries that the write has seen in this one field.
     fn set(&self, field: &mut Field, content: Content) {
         let entries = &mut field.entries;
-        // One entry is enough to say that a field is an object, so writes with old contexts add none.
+        let unseen_leaves = tags_of(entries, |entry| {
+            entry.content != Content::Object && !self.sees(entry)
+        });
+        // One entry is enough to say that a field is an object, so writes with old contexts add none. But an
+        // entry that hides an unseen leaf stays: the leaf would return if a copy of this write were replaced.
         let is_redundant = |entry: &Entry| {
             content == Content::Object
                 && entry.content == content
                 && !matches!(self.sight, Sight::Earlier)
+                && !entry.hides.iter().any(|tag| unseen_leaves.contains(tag))
         };
         let seen = tags_of(entries, |entry| self.sees(entry) || is_redundant(entry));
         let ranks = entries.iter().map(|entry| entry.source.rank());

@@ -79,7 +79,7 @@ pub(crate) struct Entry {
     /// True if a write of lower rank has replaced the entry. It is kept, because the copies of two writes
     /// can replace each other, and both values would be lost.
     pub(crate) is_reserve: bool,
-    /// The reserves that this entry has replaced. They stay hidden for as long as it is not replaced itself.
+    /// The reserves that this entry has replaced. The view decides which of them stay hidden.
     pub(crate) hides: Box<[Tag]>,
 }
 

@@ -65,14 +65,24 @@ impl<'a> View<'a> {
     }
 
     /// Returns the concurrent values of a field.
+    ///
+    /// Reserves can hide each other in a cycle, of which one value must remain. So a reserve that is hidden
+    /// itself hides only lower ranks.
     fn candidates(self, field: &'a Field) -> impl Iterator<Item = &'a Entry> {
         let live = field
             .entries
             .iter()
             .filter(move |entry| self.is_live(entry));
-        let current = live.clone().filter(|entry| !entry.is_reserve);
-        let is_hidden = move |tag| current.clone().any(|entry| entry.hides.contains(&tag));
-        live.filter(move |entry| !entry.is_reserve || !is_hidden(entry.source.tag))
+        let all = live.clone();
+        let hiders = move |tag| all.clone().filter(move |other| other.hides.contains(&tag));
+        live.filter(move |entry| {
+            !entry.is_reserve
+                || !hiders(entry.source.tag).any(|hider| {
+                    !hider.is_reserve
+                        || entry.source.rank() < hider.source.rank()
+                        || hiders(hider.source.tag).next().is_none()
+                })
+        })
     }
 
     /// An object wins over a leaf, so that no nested edit is hidden.

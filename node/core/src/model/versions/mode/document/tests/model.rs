@@ -57,7 +57,7 @@ impl History {
             let mut in_field = kept.clone().filter(|other| other.0 == one.0);
             !self.reserves.contains(one)
                 || in_field.all(|other| {
-                    self.reserves.contains(other)
+                    self.reserves.contains(other) && other.1 <= one.1
                         || !self.hidden.contains(&((*one).clone(), other.1))
                 })
         })

@@ -144,8 +144,42 @@ fn the_later_of_such_writes_stays_although_both_have_replaced_a_still_later_one(
     let [one, two, last] = [1, 2, 3].map(|at| patch(at, &format!(r#"{{"a":{at}}}"#)));
     assert_eq!(
         merge_of(&[last.clone(), one.clone(), two.clone()], &[last, two, one]),
-        r#"{"a":3,"b":0} /a=2"#
+        r#"{"a":2,"b":0}"#
     );
+}
+
+/// The second write keeps the first value as a reserve. A late copy then replaces the second write, and
+/// disappears in the merge, because the other side has replaced its twin.
+#[test]
+fn a_reserve_stays_hidden_when_a_late_copy_comes_and_goes() {
+    for first_at in [3, 5] {
+        let mut second = patch(4, r#"{"a":2}"#);
+        second.write.sent_ms = Some(NOW_MS);
+        let twice = patch(1, r#"{"a":3}"#);
+        assert_eq!(
+            merge_of(
+                &[patch(first_at, r#"{"a":1}"#), second, twice.clone()],
+                &[twice, patch(9, r#"{"a":4}"#)]
+            ),
+            r#"{"a":4,"b":0} /a=2"#
+        );
+    }
+}
+
+#[test]
+fn a_copy_with_an_old_context_does_not_uncover_a_leaf_that_an_object_has_replaced() {
+    for (leaf_at, twice_at) in [(3, 1), (3, 6), (5, 1), (5, 6)] {
+        let mut replicas = starting_with(&put(0, "{}"));
+        let twice = patch(twice_at, r#"{"a":{"y":1}}"#).after(&replicas.context(0));
+        let mut object = patch(4, r#"{"a":{"x":1}}"#);
+        object.write.sent_ms = Some(NOW_MS);
+        for request in [&patch(leaf_at, r#"{"a":1}"#), &object, &twice] {
+            replicas.write(0, request);
+        }
+        replicas.write(1, &twice);
+        replicas.write(1, &patch(9, r#"{"a":{"y":2}}"#));
+        assert_eq!(replicas.heal(), r#"{"a":{"x":1,"y":2}}"#);
+    }
 }
 
 #[test]
