@@ -39,7 +39,9 @@ fn a_hot_key_and_a_paused_replica_are_found() {
         load();
         let top = dev.ok(&words("top --once")).json;
         let rate = |at: usize| top["keys"][at]["per_second"].as_f64().unwrap_or(0.0);
-        let is_found = top["keys"][0]["key"] == HOT && rate(0) > 3.0 * rate(1);
+        // Only one node knows the large key, so all must have responded.
+        let is_whole = top["silent"] == json!([]);
+        let is_found = is_whole && top["keys"][0]["key"] == HOT && rate(0) > 3.0 * rate(1);
         if is_found { Ok(top) } else { Err(top) }
     });
     assert_eq!(top["buckets"][0]["bucket"], "carts");
@@ -88,7 +90,9 @@ fn a_hot_key_and_a_paused_replica_are_found() {
         assert!(answer["silent"].as_array().unwrap().contains(&paused));
     }
     let shown = table(&dev, "slow --limit 100");
-    assert!(shown.contains("waited longest for n") && shown.contains("! no response from"));
+    // On a busy machine, the many reads may have waited longer for a disk.
+    assert!(shown.contains("waited longest for "), "{shown}");
+    assert!(shown.contains("! no response from"), "{shown}");
 
     let mut redis = Redis::ready(&dev, 1);
     wait_until("SLOWLOG has the write", || {
@@ -100,8 +104,11 @@ fn a_hot_key_and_a_paused_replica_are_found() {
             .any(|entry| entry[3] == words)
     });
     assert_eq!(redis.ask("SLOWLOG GET 1").as_array().unwrap().len(), 1);
-    redis.ask("SLOWLOG RESET");
-    assert!(!redis.ask("SLOWLOG GET -1").to_string().contains("carts"));
+    // The attempt of a second coordinator may end after the write, and so after a reset.
+    wait_until("a reset empties SLOWLOG", || {
+        redis.ask("SLOWLOG RESET");
+        !redis.ask("SLOWLOG GET -1").to_string().contains("carts")
+    });
     assert!(redis.ask("SLOWLOG LEN").is_number());
     dev.node("resume", 3);
     dev.refused(2, "invalid_argument", &words("slow --limit 0"));
