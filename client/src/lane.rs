@@ -215,7 +215,8 @@ impl Lane {
     }
 
     /// Probes a node that seems distant, in case it was only busy during the handshake. Routing avoids such a
-    /// node, so no request would correct the estimate. Nor do keep-alives, whose acknowledgements are delayed.
+    /// node, so no request would correct the estimate. Nor do keep-alives, whose acknowledgements are
+    /// delayed.
     async fn remeasure_distance(self: Arc<Self>) {
         let mut pause = REMEASURE_AFTER;
         while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > FAR_MIN {

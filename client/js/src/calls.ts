@@ -71,7 +71,7 @@ export function replace(target: Target, value: unknown, options: T.PutOptions, o
   const end = Math.max(...old.map((sibling) => Number(sibling.expiresAt ?? Infinity)));
   const kept = { contentType: newest?.contentType, ttl: end === Infinity ? 0 : undefined };
   const expiresAt = options.ttl === undefined && Number.isFinite(end) ? end : undefined;
-  const call = put(target, value, { ...kept, ...options });
+  const call = put(target, value, { ...kept, ...options, ttl: options.ttl ?? kept.ttl });
   const keepsTtl = options.ttl === undefined && old.length > 0;
   const headers = { ...call.headers, "x-quorate-keep-ttl": keepsTtl ? "true" : undefined };
   return { ...call, headers, expiresAt, unrepeatable: true };

@@ -21,8 +21,8 @@ use crate::{
 /// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
 /// latest expiry and the type of the newest. A new key gets the bucket's ttl.
 ///
-/// A renewal between the read and the write is preserved. In a bucket with siblings, the write must be able to
-/// see it: a renewal that is still in progress, or on the other side of a partition, can be lost.
+/// A renewal between the read and the write is preserved. In a bucket with siblings, the write must be able
+/// to see it: a renewal that is still in progress, or on the other side of a partition, can be lost.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {

@@ -72,6 +72,9 @@ fn a_value_keeps_its_content_type() {
         400
     );
 
+    let keep = ("X-Quorate-Keep-Ttl", "true");
+    assert_eq!(web.put("/kv/last/no-ttl", b"v", &[keep]).status, 400);
+
     // The type is part of the request that an operation id stands for.
     let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
     assert_eq!(web.put("/kv/default/once", b"v", &[id, HTML]).status, 200);

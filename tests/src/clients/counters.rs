@@ -555,8 +555,8 @@ impl World {
         })
     }
 
-    /// Returns the simulated time by which a healthy cluster must have folded all increments so far. Their age
-    /// counts from their dates, which are in the future if a node had to guess them from a fast clock.
+    /// Returns the simulated time by which a healthy cluster must have folded all increments so far. Their
+    /// age counts from their dates, which are in the future if a node had to guess them from a fast clock.
     #[must_use]
     pub const fn fold_deadline(&self) -> u64 {
         let ahead_ms = self

@@ -256,6 +256,11 @@ impl WriteSpec<'_> {
                 &[("blind", self.blind)],
             )?;
         }
+        if self.keeps_ttl && self.ttl.is_none() {
+            return Err(invalid(
+                "X-Quorate-Keep-Ttl needs the remaining ttl that was read, or ttl=0 for no expiry",
+            ));
+        }
         if self.retry && self.op_id.is_none() {
             return Err(invalid(
                 "retry needs the op_id (X-Quorate-Op-Id) of the first attempt",

@@ -270,7 +270,8 @@ impl Link {
         }
     }
 
-    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_room) in time.
+    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_room) in
+    /// time.
     pub(crate) async fn publish(
         &self,
         message: &Message,

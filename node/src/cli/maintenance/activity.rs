@@ -184,20 +184,25 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
     latest.into_values().collect()
 }
 
-/// Returns a line with the total time of the requests that have waited for each replica or disk. It leaves
-/// out a coordinator that has only waited for others, and each cause with under a tenth of the worst time.
+/// Returns a line with the total time of the requests that have waited for each replica or disk. It counts
+/// a forwarded write once, and leaves out each cause with under a tenth of the worst time.
 fn causes_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {
-        let has_waited_too = |cause: &String| {
+        let is_counted_by_coordinator = |cause: &String| {
             requests.iter().any(|other| {
-                other.node == *cause
+                request.forwarded_by.is_none()
                     && other.forwarded_by.as_ref() == Some(&request.node)
+                    && other.key == request.key
                     && other.micros >= request.micros / 4
-                    && !other.waited_for.is_empty()
+                    && other.waited_for.contains(cause)
             })
         };
-        for cause in request.waited_for.iter().filter(|it| !has_waited_too(it)) {
+        for cause in request
+            .waited_for
+            .iter()
+            .filter(|it| !is_counted_by_coordinator(it))
+        {
             *totals.entry(cause).or_default() += Duration::from_micros(request.micros);
         }
     }
@@ -225,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_blames_no_healthy_node() {
+    fn the_summary_counts_a_forwarded_write_once() {
         let coordinated = SlowRequest {
             forwarded_by: Some("n1".to_owned()),
             ..waited("n2", "n3", 2_000)
         };
         let requests = [
-            waited("n1", "n2", 2_000),
+            waited("n1", "n3", 2_000),
             coordinated,
             waited("n4", "n1", 12),
         ];

@@ -31,7 +31,8 @@ fn restart_on_a_bad_disk(dev: &Dev) {
     dev.ok(&["compact"]);
 }
 
-/// Injects `fault` (`hangs` or `fails`) into n1's disk. `read` reads keys, and returns whether it met the fault.
+/// Injects `fault` (`hangs` or `fails`) into n1's disk. `read` reads keys, and returns whether it met the
+/// fault.
 ///
 /// The keys share one block. If a background scan caches it between the compaction and the fault, no read
 /// needs the disk, so the preparation is repeated.
