@@ -76,12 +76,17 @@ impl<'a> View<'a> {
         let all = live.clone();
         let hiders = move |tag| all.clone().filter(move |other| other.hides.contains(&tag));
         live.filter(move |entry| {
-            !entry.is_reserve
-                || !hiders(entry.source.tag).any(|hider| {
-                    !hider.is_reserve
-                        || entry.source.rank() < hider.source.rank()
-                        || hiders(hider.source.tag).next().is_none()
-                })
+            if !entry.is_reserve {
+                return true;
+            }
+            // Nearly always a current entry hides it, which saves the nested search.
+            if hiders(entry.source.tag).any(|hider| !hider.is_reserve) {
+                return false;
+            }
+            !hiders(entry.source.tag).any(|hider| {
+                let outranks = entry.source.rank() < hider.source.rank();
+                outranks || hiders(hider.source.tag).next().is_none()
+            })
         })
     }
 
