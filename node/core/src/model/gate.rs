@@ -57,6 +57,9 @@ pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on a
 /// The basis of a forwarded write.
 pub const WRITE_BASIS: Gate = Gate::v2("preserving a renewal during an update");
 
+/// The number of replicas in the response to a read.
+pub const REPLICA_COUNTS: Gate = Gate::v2("reporting the number of replicas to clients");
+
 /// A data directory with the storage engine `rocksdb`.
 pub const ROCKSDB: Gate = Gate::v2("the RocksDB storage engine");
 
