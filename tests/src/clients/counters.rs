@@ -432,7 +432,7 @@ impl World {
         let at = self.now;
         let operation = &mut clients.operations[op];
         operation.is_answered = true;
-        let is_sure = got.answered - got.fallbacks >= 2 || !self.faulty && got.answered >= 3;
+        let is_sure = must_be_current(&operation.request, got);
         let sure_before = if is_sure { operation.began } else { 0 };
         let values: Vec<&[u8]> = got
             .siblings
@@ -621,6 +621,14 @@ impl World {
     }
 }
 
+/// True if a read must reflect the writes that two owners have acknowledged: two owners have answered it, or
+/// it is a final read. Only those set `r`. A read that began during the faults may have lost its requests to
+/// the owners, even if it ends afterwards.
+const fn must_be_current(request: &Request, got: &GetReply) -> bool {
+    let is_final = matches!(request, Request::Get(get) if get.r.is_some());
+    got.answered - got.fallbacks >= 2 || is_final && got.answered >= 3
+}
+
 /// Returns the names of owners that certainly have a write on their disks.
 fn owners_with(response: &Response) -> &[String] {
     if let Response::Written(reply) = response
@@ -637,5 +645,29 @@ fn keep<T>(kept: &mut Vec<T>, read: Option<T>) {
     kept.extend(read);
     if kept.len() > 6 {
         kept.remove(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_final_read_must_be_current_without_two_owners() {
+        let judge = |r, fallbacks| {
+            let request = Request::Get(GetRequest {
+                r,
+                ..GetRequest::default()
+            });
+            let got = GetReply {
+                answered: 3,
+                fallbacks,
+                ..GetReply::default()
+            };
+            must_be_current(&request, &got)
+        };
+        assert!(judge(None, 1));
+        assert!(!judge(None, 2));
+        assert!(judge(Some(3), 2));
     }
 }
