@@ -34,6 +34,7 @@ use quorate_wire::ErrorBody;
 
 use load::internal;
 use options::{BenchCli, BenchCommand, RunOptions};
+use report::FaultEvent;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -60,11 +61,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the load. Returns false if a write was lost or applied twice, or an overwritten value reappeared.
+/// Runs the load. Returns false if a write was lost or applied twice, an overwritten value reappeared, or
+/// a fault could not be injected.
 fn run(options: RunOptions) -> Result<bool, ErrorBody> {
     let report = block_on(load::run(&options.checked()?))?;
     report.publish().map_err(internal)?;
-    Ok(report.is_clean())
+    Ok(report.is_clean() && !report.events.iter().any(FaultEvent::has_failed))
 }
 
 /// Runs a future on this thread.

@@ -1,6 +1,10 @@
 //! The command line, and checks of its options.
 
-use std::{path::PathBuf, str::FromStr, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
 
 use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
@@ -20,6 +24,9 @@ pub(crate) struct BenchCli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum BenchCommand {
     /// Run one workload.
+    ///
+    /// Exits with status 1 if a value is lost, duplicated or resurrected, a fault cannot be injected,
+    /// a file cannot be written, or an internal error occurs.
     Run(Box<RunOptions>),
     /// Compare two runs, and show whether the differences are statistically significant.
     Compare(CompareOptions),
@@ -35,7 +42,9 @@ pub(crate) enum BenchCommand {
     /// Measure latency and stale reads for every combination of R and W.
     ///
     /// Creates a scratch bucket, which requires the admin role, and drops it afterwards. Exits with
-    /// status 1 if strict quorums with R + W > N return a stale read.
+    /// status 1 if strict quorums with R + W > N return a stale read, no read succeeds, a fault cannot
+    /// be injected, a file cannot be written, the run is interrupted, or an internal error occurs. Other
+    /// errors have the same exit statuses as in `quorate`.
     Quorums(QuorumsOptions),
 }
 
@@ -51,7 +60,8 @@ pub(crate) struct QuorumsOptions {
     /// Writes per second, for all combinations together. Each write is followed by one read.
     #[arg(long, default_value_t = 300, value_parser = value_parser!(u64).range(1..))]
     pub(crate) rate: u64,
-    /// Replication factor; by default that of a new bucket. It is capped at the number of nodes.
+    /// Replication factor, 1 to 5; by default that of a new bucket. With fewer nodes than that, N is the
+    /// number of nodes.
     #[arg(long)]
     pub(crate) n: Option<u8>,
     /// Measure sloppy quorums instead of strict ones.
@@ -75,17 +85,28 @@ pub(crate) struct QuorumsOptions {
 impl QuorumsOptions {
     /// Fails if the options contradict each other, or if the results would have nowhere to go.
     pub(crate) fn check(&self) -> Result<(), ErrorBody> {
-        for path in self.json.iter().chain(&self.report) {
-            if path.is_dir() || !path.with_file_name(".").is_dir() {
-                let message = format!(
-                    "cannot write {}: specify a file in an existing directory",
-                    path.display()
-                );
-                return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
-            }
-        }
+        check_outputs(self.json.as_deref(), self.report.as_deref())?;
         check_duration(self.duration, self.fault.as_ref())
     }
+}
+
+fn check_outputs(json: Option<&Path>, report: Option<&Path>) -> Result<(), ErrorBody> {
+    let mut paths = json.into_iter().chain(report);
+    let misplaced = paths.find(|path| path.is_dir() || !path.with_file_name(".").is_dir());
+    let [json_file, report_file] = [json, report].map(|path| std::path::absolute(path?).ok());
+    let message = if let Some(path) = misplaced {
+        format!(
+            "cannot write {}: specify a file in an existing directory",
+            path.display()
+        )
+    } else if report == Some(Path::new("-")) {
+        "--report requires a file name; only --json accepts `-` for stdout".to_owned()
+    } else if json_file.is_some() && json_file == report_file {
+        "--json and --report must name different files".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
 }
 
 fn check_duration(duration: Duration, faults: Option<&Schedule>) -> Result<(), ErrorBody> {
@@ -407,6 +428,7 @@ impl RunOptions {
             "--value-bytes must be at least {VALUE_BYTES_MIN}, so that every value is unique"
         );
         check_duration(self.duration, self.fault.as_ref())?;
+        check_outputs(self.json.as_deref(), self.report.as_deref())?;
         let wrong = [
             (self.clients == 0, "--clients must be at least 1"),
             (
@@ -505,6 +527,25 @@ mod tests {
         ] {
             let args = [&["--workload", "put"], args].concat();
             assert_eq!(run(&args).unwrap_err().code, ErrorCode::InvalidArgument);
+        }
+    }
+
+    #[test]
+    fn each_output_needs_its_own_file() {
+        for (args, is_valid) in [
+            (["--json=-", "--report=x"], true),
+            (["--json=x", "--report=-"], false),
+            (["--json=x", "--report=./x"], false),
+            (["--json=x", "--report=missing/x"], false),
+        ] {
+            let [json, report] = args;
+            let quorums = QuorumsOptions::parse_from(["quorums", json, report]);
+            assert_eq!(quorums.check().is_ok(), is_valid, "{args:?}");
+            assert_eq!(
+                run(&["--workload=a", json, report]).is_ok(),
+                is_valid,
+                "{args:?}"
+            );
         }
     }
 

@@ -58,7 +58,7 @@ const PROBES_MAX: usize = 10_000;
 const DROP_WITHIN: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs the measurement in a scratch bucket. Returns false if overlapping strict quorums read stale data.
+/// Runs the measurement in a scratch bucket. Returns false if the results report a failure.
 pub(crate) async fn run(options: &QuorumsOptions) -> Result<bool, ErrorBody> {
     options.check()?;
     let profile = profile_path(options.profile.as_deref(), options.dir.as_deref())?;
@@ -75,7 +75,7 @@ pub(crate) async fn run(options: &QuorumsOptions) -> Result<bool, ErrorBody> {
         clients.close().await;
         let results = results?;
         results.publish().map_err(internal)?;
-        Ok::<_, ErrorBody>(results.is_clean())
+        Ok::<_, ErrorBody>(results.failure().is_none())
     };
     let outcome = Box::pin(outcome).await;
     let dropped = drop_bucket(&client, &bucket.name).await;

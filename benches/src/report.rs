@@ -35,6 +35,10 @@ pub(crate) struct FaultEvent {
 }
 
 impl FaultEvent {
+    pub(crate) fn has_failed(&self) -> bool {
+        self.error.is_some()
+    }
+
     pub(crate) fn json(&self) -> Value {
         json!({ "at": self.at, "took": self.took, "name": self.name, "error": self.error })
     }
@@ -341,29 +345,59 @@ impl RunReport {
 }
 
 /// Prints `text`, writes `figures` to `json`, and writes an HTML `page` to its path. If `json` is `-`, the
-/// figures go to stdout and the text to stderr.
+/// figures go to stdout and the text to stderr. Attempts every output; the error names those that failed.
 pub(crate) fn publish(
     mut text: String,
     figures: &Value,
     json: Option<&Path>,
     page: Option<(&Path, String)>,
 ) -> io::Result<()> {
+    let mut errors = Vec::new();
     if let Some((path, page)) = page {
-        fs::write(path, page)?;
-        let _ = writeln!(text, "report: {}", path.display());
+        if let Err(error) = fs::write(path, page) {
+            errors.push(format!("cannot write {}: {error}", path.display()));
+        } else {
+            let _ = writeln!(text, "report: {}", path.display());
+        }
     }
     if json == Some(Path::new("-")) {
         note(&text);
-        return writeln!(io::stdout().lock(), "{figures:#}");
+        text = format!("{figures:#}\n");
+    } else if let Some(path) = json
+        && let Err(error) = fs::write(path, format!("{figures:#}\n"))
+    {
+        errors.push(format!("cannot write {}: {error}", path.display()));
     }
-    if let Some(path) = json {
-        fs::write(path, format!("{figures:#}\n"))?;
+    if let Err(error) = write!(io::stdout().lock(), "{text}") {
+        errors.push(format!("cannot write to stdout: {error}"));
     }
-    write!(io::stdout().lock(), "{text}")
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(io::Error::other(errors.join("; ")))
+    }
 }
 
 fn merge(into: &mut Value, more: Value) {
     if let (Value::Object(into), Value::Object(more)) = (into, more) {
         into.extend(more);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unwritable_file_is_named_and_the_other_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (good, bad) = (dir.path().join("good"), dir.path().join("missing/bad"));
+        for (json, report, written) in [(&good, &bad, "null\n"), (&bad, &good, "page")] {
+            let page = Some((report.as_path(), "page".to_owned()));
+            let error =
+                publish(String::new(), &Value::Null, Some(json.as_path()), page).unwrap_err();
+            assert!(error.to_string().contains("missing/bad"), "{error}");
+            assert_eq!(fs::read_to_string(&good).unwrap(), written);
+        }
     }
 }

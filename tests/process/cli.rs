@@ -492,6 +492,10 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
         ["d"],
         "the later line counts"
     );
+    let twice = br#"{"key":"x","siblings":[{"value":"live"}]}
+{"key":"x","siblings":[{"value":"old","expires_at_ms":5}]}"#;
+    let counts = ended(&dev.feed(&["import", "default", "-", "--format", "jsonl"], twice)).json;
+    assert_eq!([&counts["expired"], &counts["replaced"]], [1, 0]);
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
     let refused = ended(&dev.feed(&["import", "default", "-", "--format", "tsv"], wide));
     assert_eq!((refused.exit, refused.code()), (2, "invalid_argument"));

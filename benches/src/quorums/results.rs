@@ -115,8 +115,25 @@ impl<'a> QuorumResults<'a> {
         }
     }
 
+    /// Returns the most serious reason why the measurement has failed, if any.
+    pub(super) fn failure(&self) -> Option<&'static str> {
+        if !self.is_clean() {
+            Some("strict quorums with R + W > N returned stale data")
+        } else if self.events.iter().any(FaultEvent::has_failed) {
+            Some("a fault could not be injected, so these results do not show its effect")
+        } else if self
+            .combinations
+            .values()
+            .all(|row| row.stats.get.is_empty())
+        {
+            Some("no read succeeded, so staleness was not measured")
+        } else {
+            None
+        }
+    }
+
     /// Returns false if strict quorums with R + W > N have returned a stale read.
-    pub(super) fn is_clean(&self) -> bool {
+    fn is_clean(&self) -> bool {
         let mut all = self.combinations.iter();
         self.options.sloppy || all.all(|((r, w), row)| r + w <= self.n || row.stats.stale == 0)
     }
@@ -219,9 +236,7 @@ impl<'a> QuorumResults<'a> {
                 and miss stale reads. Lower --rate, or use an idle machine.";
             parts.push(warning.to_owned());
         }
-        if !self.is_clean() {
-            parts.push("FAILED: strict quorums with R + W > N returned stale data".to_owned());
-        }
+        parts.extend(self.failure().map(|reason| format!("FAILED: {reason}")));
         parts.join("\n\n") + "\n"
     }
 
@@ -349,6 +364,22 @@ mod tests {
         assert!(results.text().contains("2 of 4"));
         assert!(results.text().contains("overloaded"));
         assert_eq!(results.plot().matches("<circle").count(), 4);
+    }
+
+    #[test]
+    fn a_run_without_reads_or_with_a_failed_fault_fails() {
+        let options = QuorumsOptions::parse_from(["quorums"]);
+        let mut results = QuorumResults::new(&options, 3, "main");
+        assert!(results.text().contains("FAILED: no read succeeded"));
+        results.record(probe(1, 0, false));
+        assert_eq!(results.failure(), None);
+        results.events.push(FaultEvent {
+            at: 0.0,
+            took: 0.0,
+            name: "kill n9".to_owned(),
+            error: Some("no such node".to_owned()),
+        });
+        assert!(results.failure().unwrap().contains("fault"));
     }
 
     #[test]

@@ -32,6 +32,9 @@ const KEY_ROWS: usize = 10;
 const OTHER_ROWS: usize = 5;
 /// The most characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
+/// Follows the error messages, whose "nothing was applied" is true only of one attempt.
+const ATTEMPTS_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
+    write may have been applied";
 
 /// Show the busiest keys, buckets and users of the whole cluster, and the largest keys, until Ctrl-C.
 #[derive(Debug, clap::Args)]
@@ -167,7 +170,7 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
     lines
 }
 
-/// Returns the latest message of each error code.
+/// Returns the latest message of each error code, and a note on how to read them.
 fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
     let mut requests: Vec<_> = requests.iter().collect();
     requests.sort_by_key(|request| request.ended_ms);
@@ -181,7 +184,8 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
             );
         }
     }
-    latest.into_values().collect()
+    let note = (!latest.is_empty()).then(|| ATTEMPTS_NOTE.to_owned());
+    latest.into_values().chain(note).collect()
 }
 
 /// Returns a line with the total time of the requests that have waited for each replica or disk. It counts
@@ -256,7 +260,11 @@ mod tests {
             ..SlowRequest::default()
         };
         let lines = message_lines(&[refused(2, "n3\nis down"), refused(1, "older")]);
-        assert_eq!(lines, [r"latest unavailable, on n1: n3\nis down"]);
+        assert_eq!(
+            lines,
+            [r"latest unavailable, on n1: n3\nis down", ATTEMPTS_NOTE]
+        );
+        assert_eq!(message_lines(&[waited("n1", "n3", 20)]).len(), 0);
     }
 
     #[test]

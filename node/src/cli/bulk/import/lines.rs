@@ -358,10 +358,7 @@ impl LineReader {
                 Name::new(field_of(field, &line)?, sort.unwrap_or_default())
             }
             (LineFormat::Jsonl, None) => {
-                let record = BulkRecord::parse(&line);
-                let advice = "the line is not in the format of `quorate export`; for other JSON, \
-                    use --key to select the field that contains the key";
-                let record = record.map_err(|error| format!("{advice}: {error}"))?;
+                let record = parse_exported(&line)?;
                 return Ok(ImportLine::of_record(number, record));
             }
             (LineFormat::Tsv | LineFormat::Csv, _) => {
@@ -405,6 +402,20 @@ fn read_ahead(
         input.consume(length);
     }
     Ok(Box::new(io::Cursor::new(begin).chain(input)))
+}
+
+/// Parses a line of an export. Suggests `--key` only if the line lacks the fields of one.
+fn parse_exported(line: &[u8]) -> Result<BulkRecord, String> {
+    BulkRecord::parse(line).map_err(|error| {
+        let has = |pointer: &str| matches!(json::field(line, pointer), Ok(Some(_)));
+        if has("/siblings") && (has("/key") || has("/key_base64")) {
+            return error;
+        }
+        format!(
+            "the line is not in the format of `quorate export`; for other JSON, use --key to select \
+             the field that contains the key: {error}"
+        )
+    })
 }
 
 /// Returns the JSON pointer to the field of this name.
@@ -573,6 +584,15 @@ mod tests {
             Ok(pair("z", b"{\"id\":\"z\"}")),
         ];
         assert_eq!(all(LineFormat::Jsonl, text), expected);
+    }
+
+    #[test]
+    fn only_other_json_gets_the_advice_to_select_a_key() {
+        let error = |line: &str| parse_exported(line.as_bytes()).unwrap_err();
+        assert_eq!(error(r#"{"key":"","siblings":[]}"#), "the key is empty");
+        let bad_type = r#"{"key":"k","siblings":[{"value":"v","content_type":"a\nb"}]}"#;
+        assert!(!error(bad_type).contains("--key"));
+        assert!(error(r#"{"key":"k","age":7}"#).contains("--key"));
     }
 
     #[test]

@@ -50,6 +50,8 @@ enum FirstWrite {
     Before,
     /// The key already has another value, so the line must read the key and replace that value.
     Taken,
+    /// All values of the line have expired, so nothing was written.
+    Expired,
 }
 
 /// What the lines of an import are.
@@ -152,13 +154,14 @@ impl ImportWorker {
                 postponed.insert(line.key.clone(), (line, room));
                 continue;
             }
+            let replaces = repeats_key && !matches!(written, Ok(FirstWrite::Expired));
             let result = match written {
                 Ok(FirstWrite::Yes) if self.mode == Mode::Counter => self.check_count(&line).await,
-                Ok(FirstWrite::Yes) => Ok(()),
+                Ok(FirstWrite::Yes | FirstWrite::Expired) => Ok(()),
                 Ok(FirstWrite::Before | FirstWrite::Taken) => self.replace(&line).await,
                 Err(failure) => Err(failure),
             };
-            if repeats_key && result.is_ok() {
+            if replaces && result.is_ok() {
                 self.tally.replaced();
             }
             self.record_result(&line, result)?;
@@ -227,6 +230,7 @@ impl ImportWorker {
                 RecordResult::Expired
             ) {
                 self.tally.expired();
+                return Ok(FirstWrite::Expired);
             }
             return Ok(FirstWrite::Yes);
         }
@@ -268,7 +272,7 @@ impl ImportWorker {
     async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
         let wanted = match &line.siblings[..] {
-            // A line that has expired was not written.
+            // The value may have expired since it was written.
             [only] if !only.has_expired(tools::time_ms(&self.client)) => parse(&only.value),
             _ => count_in(&line.value, &self.key_fields)
                 .ok()
