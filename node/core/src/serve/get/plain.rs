@@ -131,6 +131,8 @@ pub(crate) struct ReadOp {
     /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
     /// not rate-limited.
     retry_at: Instant,
+    /// The nodes that have answered under an old GC epoch, and when each is asked again.
+    resend_at: LiteMap<NodeId, Instant>,
     /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
     /// check.
     wake: Instant,
@@ -204,6 +206,7 @@ impl ReadOp {
             known: None,
             phase: ReadPhase::Gathering,
             retry_at: deadline,
+            resend_at: LiteMap::new(),
             wake: deadline,
             fallback_at: deadline,
             deadline,
@@ -316,6 +319,7 @@ impl ReadOp {
 
     /// Asks a node for its record. Large values are left out unless `full` is set.
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+        self.resend_at.remove(&node);
         let sent = cx.now.mono;
         let hedge = self.hedge_deadline(cx, node);
         self.retry_at = sent + cx.rpc_timeout(node);
@@ -768,7 +772,8 @@ impl Operation for ReadOp {
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.wake.min(self.deadline))
+        let resends = self.resend_at.values().copied();
+        Flow::Until(resends.fold(self.wake.min(self.deadline), Instant::min))
     }
 
     fn tags(&self) -> Tags {

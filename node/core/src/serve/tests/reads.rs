@@ -284,3 +284,23 @@ fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
     assert!(fixture.reply(get).is_none(), "it waits for the fallback");
     assert_eq!(usual(&fixture), before);
 }
+
+#[test]
+fn a_replica_with_an_old_gc_epoch_is_soon_asked_again_although_another_is_asked_too() {
+    let mut fixture = Fixture::new(3);
+    fence(&mut fixture, "cart", 0);
+    let get = fixture.get("cart", 2);
+    let (outdated, id) = fetches(&mut fixture)[0];
+    let mut answer = fetched(id, ReplicaState::Absent);
+    fixture.answer(outdated, answer.clone());
+    fixture.pass(6);
+    assert!(fixture.reply(get).is_none());
+    let asked = fetches(&mut fixture);
+    assert_eq!(asked.len(), 2, "each peer is asked once");
+    assert!(asked.contains(&(outdated, id)));
+    if let Message::Fetched { reply, .. } = &mut answer {
+        reply.gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
+    }
+    fixture.answer(outdated, answer);
+    assert!(matches!(fixture.reply(get), Some(Response::Got(_))));
+}

@@ -35,7 +35,7 @@ impl ReadOp {
             ReadReply::Hints(held) => held.gc_epoch,
         };
         if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
-            return self.schedule_early_retry(cx);
+            return self.schedule_early_retry(cx, from);
         }
         match reply {
             ReadReply::Record(fetched) => self.on_replica_answer(cx, from, fetched),
@@ -95,8 +95,10 @@ impl ReadOp {
 
     /// Schedules the next request after `STALE_GC_EPOCH_DELAY`, by when the outdated replica should have
     /// learnt of the tombstone collection.
-    fn schedule_early_retry(&mut self, cx: &Cx<'_>) -> Flow {
-        self.retry_at = self.retry_at.min(cx.now.mono + STALE_GC_EPOCH_DELAY);
+    fn schedule_early_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> Flow {
+        let at = cx.now.mono + STALE_GC_EPOCH_DELAY;
+        self.resend_at.insert(outdated, at);
+        self.retry_at = self.retry_at.min(at);
         self.wake = self.wake.min(self.retry_at);
         self.wait()
     }

@@ -45,6 +45,7 @@ impl ReadOp {
                 if self.retry_at <= now {
                     self.retry(cx);
                 }
+                self.resend_to_outdated(cx);
                 self.wake = self.next_wake(now);
                 // Check the quorum again: if a replica has now been silent for too long, a fallback
                 // node's answer counts in its place.
@@ -54,6 +55,7 @@ impl ReadOp {
                 if self.retry_at <= now && !self.ask_another_replica(cx) {
                     self.resend_repairs(cx);
                 }
+                self.resend_to_outdated(cx);
                 self.wake = self.retry_at;
             }
         }
@@ -112,6 +114,18 @@ impl ReadOp {
             self.ask(cx, node, !self.has_full_record());
         }
         next.is_some()
+    }
+
+    /// Repeats the request to the nodes that have had time to adopt this node's GC epoch. A retry does not
+    /// ensure that: it prefers a node that has not been asked, whose answer may not complete the quorum.
+    fn resend_to_outdated(&mut self, cx: &mut Cx<'_>) {
+        self.resend_at.retain(|node, at| {
+            let is_due = *at <= cx.now.mono;
+            if is_due {
+                self.calls.resend_to(cx, *node);
+            }
+            !is_due
+        });
     }
 
     /// Repeats the request to every silent node, since messages may have been lost.
