@@ -212,13 +212,6 @@ impl Dev {
         kib.parse::<usize>().unwrap() << 10
     }
 
-    /// Returns the CPU time that a node has spent in user mode.
-    pub fn cpu_time(&self, number: u16) -> Duration {
-        // User time is the 14th field of `/proc/PID/stat`, in hundredths of a second.
-        let stat = self.proc_file(number, "stat");
-        Duration::from_millis(10) * stat.split(' ').nth(13).unwrap().parse().unwrap()
-    }
-
     fn proc_file(&self, number: u16, name: &str) -> String {
         let pid = self.pid(number).expect("the node runs");
         fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap()

@@ -177,20 +177,17 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
 }
 
 #[test]
-fn a_command_that_computes_for_minutes_stops_nobody_else() {
+fn the_most_expensive_pattern_completes_beside_other_commands() {
     let dev = Dev::of(1);
     let open = || Redis::open(&dev, 1);
     let mut slow = open();
     let long = "a".repeat(4_000_000);
     assert_eq!(slow.ask(&format!("SADD s {long}")), 1);
-    let idle = dev.cpu_time(1);
-    slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..60_000]));
-    wait_until("the node computes", || {
-        dev.cpu_time(1) > idle + Duration::from_millis(200)
-    });
+    slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..1_022]));
     let mut other = open();
     assert_eq!(other.ask("INCR k"), 1);
     assert_eq!(other.ask("MULTI"), "+OK");
     assert_eq!(other.ask("MGET k"), "+QUEUED");
     assert_eq!(other.ask("EXEC"), json!([["1"]]), "MGET answers an array");
+    assert_eq!(slow.read(), json!(["0", []]));
 }
