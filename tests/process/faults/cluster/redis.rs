@@ -15,7 +15,6 @@ use std::{
 use quorate_harness::{
     Dev, WAIT_MAX,
     redis::{Redis, begins},
-    wait_until,
 };
 use serde_json::{Value, json};
 
