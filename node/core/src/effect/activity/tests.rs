@@ -136,6 +136,18 @@ fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
 }
 
 #[test]
+fn a_successful_write_names_the_silent_replica_that_a_fallback_replaced() {
+    let after = |ms| at(Duration::from_millis(ms));
+    let summary = Summary::of_forwarded(&WriteRequest::default(), &user());
+    let mut timeline = Timeline::new(summary, after(0));
+    timeline.ask(node(2), CallKind::Write, after(0).mono);
+    timeline.ask(node(4), CallKind::Write, after(90).mono);
+    timeline.answer(node(4), CallKind::Write, after(100).mono);
+    timeline.end(after(100).mono, &Response::Written(WriteReply::default()));
+    assert_eq!(timeline.waited_for(), [node(2)]);
+}
+
+#[test]
 fn a_forwarded_write_names_what_its_coordinator_waited_for() {
     let waited = |node: &str, causes: &[&str], micros| SlowRequest {
         node: node.to_owned(),

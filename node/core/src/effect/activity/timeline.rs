@@ -301,13 +301,30 @@ impl Timeline {
         !self.is_cancelled && self.error.is_some_and(ErrorCode::is_failure)
     }
 
-    /// Returns the nodes whose answers were outstanding for a quarter of the request's time or more. The
+    /// Returns how long the request has waited for a call. If it succeeded without the answer, only the time
+    /// that no answered call explains is counted, such as the wait before a fallback was asked.
+    fn wait_for(&self, call: &TimedCall) -> Duration {
+        if call.answered.is_some() || self.error.is_some() {
+            return call.answered.unwrap_or(self.ended) - call.asked;
+        }
+        let interval = |other: &TimedCall| Some((other.asked, other.answered?));
+        let mut explained: Vec<_> = self.calls.iter().filter_map(interval).collect();
+        explained.sort_unstable();
+        let mut wait = Duration::ZERO;
+        let mut counted_until = call.asked;
+        for (asked, answered) in explained {
+            wait += asked.since(counted_until);
+            counted_until = counted_until.max(answered);
+        }
+        wait + self.ended.since(counted_until)
+    }
+
+    /// Returns the nodes that the request has waited for during a quarter of its time or more. The
     /// longest wait comes first.
     pub(super) fn waited_for(&self) -> Vec<NodeId> {
         let mut waits = BTreeMap::<NodeId, Duration>::new();
         for call in &self.calls {
-            *waits.entry(call.node).or_default() +=
-                call.answered.unwrap_or(self.ended) - call.asked;
+            *waits.entry(call.node).or_default() += self.wait_for(call);
         }
         waits.retain(|_, wait| !wait.is_zero() && *wait >= self.duration() / 4);
         let mut nodes: Vec<_> = waits.keys().copied().collect();

@@ -35,6 +35,17 @@ fn a_write_names_the_one_replica_that_was_late() {
 }
 
 #[test]
+fn a_successful_write_does_not_name_a_silent_replica_that_it_did_not_need() {
+    let mut fixture = Fixture::new(3);
+    let request = fixture.put("k", |write| write.w = Some(2));
+    let id = fixture.copies()[0].1;
+    fixture.pass(200);
+    fixture.durable(node(2), id);
+    fixture.written(request);
+    assert_eq!(slow(&mut fixture).requests[0].waited_for, ["n2"]);
+}
+
+#[test]
 fn a_write_names_the_disk_that_was_late() {
     let mut fixture = Fixture::new(1);
     fixture.hold_disk();

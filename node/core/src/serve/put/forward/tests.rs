@@ -288,6 +288,25 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
     assert_eq!(fixture.code(put), "conflict");
 }
 
+/// A coordinator may apply a write, restart before it answers, and then refuse the next attempt.
+#[test]
+fn refusals_of_later_attempts_say_nothing_about_an_unanswered_one() {
+    let mut fixture = with_strong(1);
+    let key = strong_key(&fixture, |_| true);
+    let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    let first = forwarded(&mut fixture).remove(0);
+    let mut was_asked_again = false;
+    while fixture.reply(put).is_none() {
+        fixture.pass(5);
+        for attempt in forwarded(&mut fixture) {
+            was_asked_again |= attempt.to == first.to;
+            is_stale(&mut fixture, &attempt);
+        }
+    }
+    assert!(was_asked_again);
+    assert_eq!(fixture.code(put), "unknown_outcome");
+}
+
 #[test]
 fn a_duplicate_is_recognised_and_a_retry_is_not_one() {
     let mut forward_dedup = ForwardDedup::default();
