@@ -9,7 +9,7 @@
 # The image comes from `docker load -i quorate-VERSION-image.tar`.
 
 x-node: &node
-  image: quorate:0.4.0-dev
+  image: quorate:0.4.0
   user: "0:0" # owns new volumes
   restart: unless-stopped
   stop_grace_period: 30s
