@@ -90,7 +90,13 @@ fn start(release: &str) -> Dev {
 #[test]
 fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
     let dev = start("0.3.0");
+    check_cluster(&dev);
+    finalize(&dev);
+    check_token(&dev);
+}
 
+/// Checks the data, hints, contexts and tokens of a fixture's cluster that has just started.
+fn check_cluster(dev: &Dev) {
     // Neither repair nor a rebuild may have covered for something that was misread.
     let nodes = wait_until("all nodes reach each other at their new addresses", || {
         let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
@@ -107,21 +113,23 @@ fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
         }
     }
     let metric = r#"quorate_hints_replayed_total{outcome="delivered"}"#;
-    let delivered = |number| HttpClient::of(&dev, number).metrics()[metric];
+    let delivered = |number| HttpClient::of(dev, number).metrics()[metric];
     wait_until("the stored hints are delivered", || {
         (1..=NODES).any(|number| delivered(number) > 0.0)
     });
-    check_data(&dev);
+    check_data(dev);
 
-    let cart: Value = serde_json::from_str(&read(&dev, "cart.json")).unwrap();
+    let cart: Value = serde_json::from_str(&read(dev, "cart.json")).unwrap();
     let context = cart["context"].as_str().unwrap();
     dev.ok(&["put", "default", "cart", "both", "--context", context]);
     assert_eq!(dev.ok(&words("get default cart --r 3")).values(), ["both"]);
-    let shop = HttpClient::of(&dev, 1).with_token(read(&dev, "shop.token").trim());
+    check_token(dev);
+}
+
+fn check_token(dev: &Dev) {
+    let shop = HttpClient::of(dev, 1).with_token(read(dev, "shop.token").trim());
     assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
-    finalize(&dev);
-    assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
 }
 
 /// Checks that the directories keep the format of 0.3.0 until the upgrade is finalized.
@@ -178,7 +186,11 @@ fn new_directories_get_rocksdb_only_after_finalizing() {
 
 #[test]
 fn a_backup_of_0_3_0_is_restored_into_a_new_cluster() {
-    let dev = unpack("0.3.0");
+    check_backup("0.3.0");
+}
+
+fn check_backup(release: &str) {
+    let dev = unpack(release);
     fs::remove_dir_all(dev.path("")).unwrap();
     dev.up().result().unwrap();
     dev.ok(&words("restore backup --merge"));
