@@ -9,7 +9,10 @@ use std::{
 
 use quorate_core::{
     cluster::buckets::Catalogue,
-    effect::api::{Moment, Output, RequestId},
+    effect::{
+        api::{Moment, Output, RequestId},
+        event::Event,
+    },
     message::{Class, Message, Principal, ReplicaState, Role},
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, Node, Options, StoredRing},
@@ -68,6 +71,8 @@ pub(crate) struct MemoryCluster {
     pub(crate) isolated: Option<usize>,
     /// The size of the largest record that a node has sent for a read, in bytes.
     pub(crate) largest_record: usize,
+    /// Which nodes have told their server to exit, because they cannot read the configuration.
+    stopped: [bool; 3],
     elapsed_ms: u64,
     request: RequestId,
     response: Option<Response>,
@@ -90,6 +95,7 @@ impl MemoryCluster {
             network: VecDeque::new(),
             isolated: None,
             largest_record: 0,
+            stopped: [false; 3],
             elapsed_ms: 0,
             request: RequestId(0),
             response: None,
@@ -126,10 +132,16 @@ impl MemoryCluster {
 
     /// Waits for the answer, longer than any timeout that a request can have.
     pub(crate) fn finish(&mut self) -> Response {
+        self.finish_unless_stopped()
+            .expect("a node cannot read the configuration")
+    }
+
+    /// Like `finish`, but returns `None` if the request's node stops, which closes the client's connection.
+    pub(crate) fn finish_unless_stopped(&mut self) -> Option<Response> {
         self.settle();
         for doubling in 6..36 {
-            if let Some(response) = self.response.take() {
-                return response;
+            if self.response.is_some() || self.stopped[self.isolated.unwrap_or(0)] {
+                return self.response.take();
             }
             self.pass(1 << doubling);
         }
@@ -196,6 +208,7 @@ impl MemoryCluster {
                         node.handle_completion(moment(self.elapsed_ms), completion);
                     }
                 }
+                Output::Event(Event::UnreadableConfig { .. }) => self.stopped[from] = true,
                 _ => {}
             }
         }

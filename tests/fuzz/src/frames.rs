@@ -100,7 +100,9 @@ pub(crate) fn peer(input: &[u8]) -> Option<()> {
         .front()
         .map_or((1, 0), |next| (next.from, next.to));
     cluster.network.push_front(InFlight { from, to, message });
-    encode_response(&cluster.finish());
+    if let Some(response) = cluster.finish_unless_stopped() {
+        encode_response(&response);
+    }
     cluster.pass(1_000);
     Some(())
 }

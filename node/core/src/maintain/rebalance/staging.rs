@@ -610,6 +610,13 @@ fn check_may_force(
             format!("{up} of {all} members are up, which is a majority: commit without --force");
         return Err(conflict(message));
     }
+    // Only one request can wait in `forced_by`, and the next adoption answers it.
+    if cx.out.config_being_stored().is_some() {
+        return Err(conflict(
+            "an earlier configuration change is still being written to disk; this request \
+             changed nothing. See quorate ring show",
+        ));
+    }
     Ok(())
 }
 

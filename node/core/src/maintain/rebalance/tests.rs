@@ -324,7 +324,12 @@ fn only_a_majority_that_is_gone_can_be_overruled() {
     assert_eq!(fixture.code(ordinary), "unavailable");
     let careless = force(&mut fixture, "");
     assert_eq!(fixture.code(careless), "invalid_argument");
+    fixture.hold_disk();
     let forced = force(&mut fixture, "test");
+    // A second request must not displace the one that waits for the disk.
+    let repeated = force(&mut fixture, "test");
+    assert_eq!(fixture.code(repeated), "conflict");
+    fixture.release_disk();
     assert!(fixture.reply(forced).is_some());
     assert_eq!(fixture.config().phase, Phase::Moving);
 }
