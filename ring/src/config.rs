@@ -28,6 +28,8 @@ pub const NOTE_BYTES_MAX: usize = 1_000;
 pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a configuration's encoded table of access in bytes.
 const ACCESS_BYTES_MAX: usize = 1 << 20;
+/// No cluster gets this far. An epoch is the upper half of other 64-bit numbers, which must not overflow.
+const EPOCH_MAX: u64 = 1 << 31;
 
 /// The step of a ring change.
 #[derive(
@@ -556,7 +558,7 @@ impl ClusterConfig {
         let long = text.len() > NOTE_BYTES_MAX
             || buckets.len() > BUCKETS_BYTES_MAX
             || access.len() > ACCESS_BYTES_MAX;
-        if !rest.is_empty() || lacks || foreign || long {
+        if !rest.is_empty() || lacks || foreign || long || epoch.get() > EPOCH_MAX {
             return Err(BadRing::Damaged);
         }
         Ok(Self {

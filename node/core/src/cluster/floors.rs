@@ -53,12 +53,16 @@ impl VersionHistory {
 
     /// Returns a number above all versions of earlier epochs.
     pub(super) const fn ceiling(&self) -> u64 {
-        self.time_us + self.gc_epoch + self.offset
+        self.time_us
+            .saturating_add(self.gc_epoch)
+            .saturating_add(self.offset)
     }
 
     /// Returns a floor of at least `wanted` that replaces `old`, and lifts the ceiling to it.
     pub(super) fn raise_floor(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
-        let above_collected = old.version + self.gc_epoch.saturating_sub(old.gc_epoch);
+        let above_collected = old
+            .version
+            .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
         let version = wanted.max(above_collected);
         self.offset += version.saturating_sub(self.ceiling());
         BucketFloor {

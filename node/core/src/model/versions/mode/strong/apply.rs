@@ -68,7 +68,9 @@ impl BucketFloor {
 
     /// Returns the GC epoch from which a new key begins at `version` or above.
     pub(crate) const fn gc_epoch_for(self, version: u64) -> u64 {
-        version.saturating_sub(self.version) + self.gc_epoch
+        version
+            .saturating_sub(self.version)
+            .saturating_add(self.gc_epoch)
     }
 }
 
