@@ -1,6 +1,15 @@
 //! Replicas that differ and that nobody reads: only the comparison of Merkle trees can repair them.
 
-use quorate_sim::{Options, oracle::merkle, story::Story};
+use std::time::Duration;
+
+use quorate_sim::{
+    Options,
+    oracle::merkle,
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+};
 
 const KEY: u32 = 0;
 
@@ -160,5 +169,23 @@ fn replicas_that_agree_send_each_other_no_key() {
     // times.
     let each = (bytes(&story) - start) / 100;
     assert!(each < 1_024, "{each} bytes for a pair that agrees");
+    story.end();
+}
+
+/// No read or comparison reaches a former owner, so only its audit can notice that the record is gone.
+#[test]
+fn the_audit_corrects_the_tree_of_a_former_owner_that_lost_a_record() {
+    let mut options = Options::calm(923);
+    options.trees.audit_pause = Duration::from_secs(40);
+    let mut story = Story::with(options);
+    let [leaver, other] = [0, 1].map(|position| story.owner(KEY, position));
+    story.put(other, KEY, None);
+    story.wait(1_000);
+    let digest = story.stage(other, &[(Stage::Leave, leaver)]);
+    assert!(story.world.lose(leaver, KEY), "the record was there");
+    story.ring(other, commit(&digest)).expect("it is agreed on");
+    story.wait(3_000);
+    let ruling = merkle::check_against_store(&story.world.processes[leaver], story.world.now);
+    assert!(ruling.is_err(), "the tree still includes the record");
     story.end();
 }

@@ -203,9 +203,9 @@ impl World {
             }
         }
         for node in 0..self.processes.len() {
-            // The final reads skip some strong keys. So wait until the node's own audit of its Merkle tree
-            // has found their damage.
-            while self.strong.harmed.contains(&node)
+            // The final reads skip some strong keys, and do not reach a key's former owners. So wait until
+            // the node's own audit of its Merkle tree has found such damage.
+            while (self.strong.harmed.contains(&node) || self.has_damage_as_former_owner(node))
                 && merkle::check_against_store(&self.processes[node], self.now).is_err()
                 && self.broken.is_none()
                 && self.now < limit

@@ -136,6 +136,15 @@ impl World {
         damage.affects_directory(since) || record.is_some_and(|record| since <= record.repaired_at)
     }
 
+    /// Returns whether a node's Merkle trees may still include a damaged copy of a plain key that it no
+    /// longer owns.
+    pub(crate) fn has_damage_as_former_owner(&self, node: usize) -> bool {
+        let damage = &self.damages[node];
+        let mut keys = self.layout.record_keys.iter().zip(&self.layout.owners);
+        damage.has_stale_tree
+            && keys.any(|(key, owners)| damage.records.contains_key(key) && !owners.contains(&node))
+    }
+
     /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
     pub(crate) fn excuses_copy(
         &self,
