@@ -295,6 +295,11 @@ impl MemoryEngine {
         from.map_while(|(key, _)| Gap::parse(key))
     }
 
+    /// Returns all keys of a table in order. Unlike a scan, this does not stop at an unreadable value.
+    pub fn keys(&self, table: Table) -> impl Iterator<Item = &Bytes> {
+        self.image.table(table).keys()
+    }
+
     /// The number of commits that a power cut could lose now.
     pub fn unsynced(&self) -> usize {
         self.undo.len() - self.synced

@@ -243,12 +243,10 @@ impl Disk {
         self.keys(Table::Hints)
     }
 
-    /// Returns the keys of a table.
+    /// Returns the keys of a table, including those with unreadable values.
     #[must_use]
     pub fn keys(&self, table: Table) -> Vec<Bytes> {
-        let page = self.worker.engine().scan(table, &Bounds::everything());
-        let items = page.map(|page| page.items).unwrap_or_default();
-        items.into_iter().map(|(key, _)| key).collect()
+        self.worker.engine().keys(table).cloned().collect()
     }
 
     /// Opens the store again, as a starting process does.
@@ -463,5 +461,28 @@ fn writes(command: Command) -> Vec<Write> {
     match command {
         Command::Write { writes, .. } => writes,
         Command::Read { .. } | Command::ReadMany { .. } | Command::Scan { .. } => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Options;
+
+    #[test]
+    fn an_unreadable_piece_hides_no_keys() {
+        let table = Table::Pieces;
+        let keys = ["a", "b", "c"].map(Bytes::from);
+        let puts = keys.clone().map(|key| {
+            let value = key.clone();
+            Write::Put { table, key, value }
+        });
+        for damaged in &keys {
+            let mut disk = Disk::new(Options::from_seed(1).disk, Rng::new(1, 0));
+            let engine = disk.worker.engine_mut();
+            assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
+            assert!(engine.rot_key(&mut disk.chance, table, damaged, Rot::Unreadable));
+            assert_eq!(disk.keys(table), keys);
+        }
     }
 }
