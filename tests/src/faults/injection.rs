@@ -560,6 +560,21 @@ impl World {
         self.damage_by(node, key, |disk, stored| disk.rot_as(stored, Rot::Flip))
     }
 
+    /// Like [`damage`](Self::damage), but leaves the key listable unless another owner has a version of it.
+    /// Otherwise no node could name the key to repair it: see [`Disk::rot_readable`].
+    pub(crate) fn damage_repairably(&mut self, node: usize, key: u32) -> bool {
+        let is_known_elsewhere = self.layout.owners[index_of(key)]
+            .iter()
+            .filter(|&&owner| owner != node)
+            .filter_map(|&owner| self.record(owner, key))
+            .any(|record| !record.version_set.version_vector().is_empty());
+        if is_known_elsewhere {
+            self.damage(node, key)
+        } else {
+            self.damage_by(node, key, Disk::rot_readable)
+        }
+    }
+
     fn damage_by(
         &mut self,
         node: usize,

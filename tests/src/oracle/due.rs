@@ -25,25 +25,29 @@ impl World {
 
     fn missing_due_row(&self, node: usize) -> Option<(Need, RecordKey)> {
         let disk = &self.processes[node].disk;
-        disk.objects()?.iter().find_map(|(store_key, bytes)| {
-            let key = RecordKey::parse(store_key)?;
-            let state = format::decode(&key, bytes).ok()?.version_set;
-            let expiry = state
-                .expires_at_ms()
-                .map(|ms| (Kind::Expiry, ms.div_ceil(1_000)));
-            let garbage = if state.is_all_tombstones() {
-                Some((Kind::Tombstone, state.touched_at_ms() / 1_000))
-            } else {
-                let is_long = self.options.limits.closed_epochs_min <= state.closed_epochs().len();
-                is_long.then_some((Kind::Compaction, 0))
-            };
-            let mut needs = expiry
-                .into_iter()
-                .chain(garbage)
-                .map(|(kind, second)| Need { kind, second });
-            let missing = needs.find(|need| disk.synced(Table::Due, &need.row(&key)).is_none())?;
-            (!self.excuses_entry(PROMISE, node, |damaged| *damaged == key))
-                .then_some((missing, key))
-        })
+        disk.readable(Table::Objects)
+            .iter()
+            .find_map(|(store_key, bytes)| {
+                let key = RecordKey::parse(store_key)?;
+                let state = format::decode(&key, bytes).ok()?.version_set;
+                let expiry = state
+                    .expires_at_ms()
+                    .map(|ms| (Kind::Expiry, ms.div_ceil(1_000)));
+                let garbage = if state.is_all_tombstones() {
+                    Some((Kind::Tombstone, state.touched_at_ms() / 1_000))
+                } else {
+                    let is_long =
+                        self.options.limits.closed_epochs_min <= state.closed_epochs().len();
+                    is_long.then_some((Kind::Compaction, 0))
+                };
+                let mut needs = expiry
+                    .into_iter()
+                    .chain(garbage)
+                    .map(|(kind, second)| Need { kind, second });
+                let missing =
+                    needs.find(|need| disk.synced(Table::Due, &need.row(&key)).is_none())?;
+                (!self.excuses_entry(PROMISE, node, |damaged| *damaged == key))
+                    .then_some((missing, key))
+            })
     }
 }

@@ -144,7 +144,7 @@ impl World {
             .iter()
             .filter(|process| self.rings.newest().directory(process.id).is_some());
         let mut stored = BTreeMap::new();
-        for (key, value) in members.flat_map(|process| process.disk.objects().unwrap_or_default()) {
+        for (key, value) in members.flat_map(|process| process.disk.readable(Table::Objects)) {
             let key = RecordKey::parse(&key).filter(|key| key.bucket == bucket);
             if let Some((key, record)) =
                 key.and_then(|key| Some((key.parts(), format::decode(&key, &value).ok()?)))

@@ -444,7 +444,7 @@ impl World {
             return Ok(());
         }
         let hints = process.disk.hints().len();
-        let records = process.disk.objects().map_or(0, |objects| objects.len());
+        let records = process.disk.keys(Table::Objects).len();
         if hints == 0 && records == 0 {
             return Ok(());
         }

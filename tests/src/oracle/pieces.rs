@@ -16,7 +16,7 @@ pub fn match_records(
     is_excused: impl Fn(&Bytes) -> bool,
     at: u64,
 ) -> CheckResult {
-    let records = process.disk.objects().unwrap_or_default();
+    let records = process.disk.readable(Table::Objects);
     let listed = records
         .iter()
         .flat_map(|(key, record)| pieces::keys(key, record));

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::trie::Depth;
+use quorate_core::storage::{Table, trie::Depth};
 use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 
 use crate::{
@@ -171,7 +171,7 @@ impl World {
                 continue;
             }
             for node in nodes {
-                if self.damage(node, key) && self.bytes(node, key).is_some() {
+                if self.damage_repairably(node, key) && self.bytes(node, key).is_some() {
                     damaged.insert((node, key));
                 }
             }
@@ -266,8 +266,8 @@ impl World {
     }
 
     fn records_stored(&self) -> u64 {
-        let disks = self.processes.iter().map(|process| process.disk.objects());
-        let counts = disks.map(|objects| objects.map_or(0, |all| all.len() as u64));
+        let disks = self.processes.iter().map(|process| &process.disk);
+        let counts = disks.map(|disk| disk.keys(Table::Objects).len() as u64);
         counts.sum()
     }
 
@@ -283,5 +283,31 @@ impl World {
             }
         }
         self.verified.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::story::Story;
+
+    #[test]
+    fn only_a_record_that_another_owner_has_becomes_unlistable() {
+        let mut story = Story::begin(71);
+        let [node, second, third] = [0, 1, 2].map(|position| story.owner(0, position));
+        story.put(node, 0, None);
+        story.wait(1_000);
+        let world = &mut story.world;
+        let sound = world.bytes(node, 0).expect("it is there");
+        for (other, copies) in [(second, 2), (third, 1)] {
+            assert!(world.lose(other, 0));
+            let mut unlistable = false;
+            for _ in 0..64 {
+                world.go_back(node, 0, sound.clone());
+                assert!(world.damage_repairably(node, 0));
+                assert_eq!(world.records_stored(), copies);
+                unlistable |= world.processes[node].disk.objects().is_none();
+            }
+            assert_eq!(unlistable, copies > 1);
+        }
     }
 }

@@ -277,9 +277,15 @@ impl Disk {
     /// Returns the Merkle tree hashes that are stored on the disk.
     #[must_use]
     pub fn trees(&self) -> Vec<(Bytes, Bytes)> {
-        let engine = self.worker.engine();
-        let page = engine.scan(Table::Trees, &Bounds::everything());
-        page.map(|page| page.items).unwrap_or_default()
+        self.readable(Table::Trees)
+    }
+
+    /// Returns the entries of a table in order, skipping those with unreadable values.
+    #[must_use]
+    pub fn readable(&self, table: Table) -> Vec<(Bytes, Bytes)> {
+        let keys = self.worker.engine().keys(table);
+        let entries = keys.filter_map(|key| Some((key.clone(), self.synced(table, key)?)));
+        entries.collect()
     }
 
     /// Returns all synced records, if all are readable.
@@ -483,6 +489,9 @@ mod tests {
             assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
             assert!(engine.rot_key(&mut disk.chance, table, damaged, Rot::Unreadable));
             assert_eq!(disk.keys(table), keys);
+            let readable = disk.readable(table);
+            let others = keys.iter().filter(|key| *key != damaged);
+            assert!(readable.iter().map(|(key, _)| key).eq(others));
         }
     }
 }
