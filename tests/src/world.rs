@@ -640,6 +640,7 @@ impl World {
             return;
         };
         self.counters.record_guess(machine, moment);
+        self.health.record_registration(node, machine, self.now);
         match input {
             Input::Cancel(_) => machine.handle_cancel(moment, &cancelled),
             Input::Request(attempt) => {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_core::node::Node;
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
@@ -57,6 +58,8 @@ struct NodeHealth {
     has_room: Option<u64>,
     /// The last time at which the node ran with a full or slow disk; `u64::MAX` while it does.
     ails_until: u64,
+    /// When the node last received an input while it was not registered.
+    unregistered_at: Option<u64>,
 }
 
 /// The health of all nodes and links.
@@ -123,6 +126,19 @@ impl Health {
     /// Records that a node has reached one of its limits.
     pub fn refuses(&mut self, node: usize, now: u64) {
         self.refused_at[node] = Some(now);
+    }
+
+    /// Records whether a node is registered. Call this before it handles an input.
+    pub(crate) fn record_registration(&mut self, node: usize, machine: &Node, now: u64) {
+        if !machine.view().is_authoritative() && !machine.view().serves_its_site() {
+            self.nodes[node].unregistered_at = Some(now);
+        }
+    }
+
+    /// Returns whether a node may have answered a read that `began` then before it was registered. Such an
+    /// answer does not count, even if the node is registered by the time the read ends.
+    fn was_unregistered(&self, node: usize, began: u64) -> bool {
+        self.nodes[node].unregistered_at >= Some(began)
     }
 
     /// Records that a client has cancelled a request.
@@ -451,8 +467,11 @@ impl World {
         let answers = |other: usize| {
             self.hear_each_other(node, other, since) && self.is_well(other, degree, since)
         };
-        let is_sound =
-            |owner: &&usize| answers(**owner) && !self.is_damaged(**owner, read.key, since);
+        let is_sound = |owner: &&usize| {
+            answers(**owner)
+                && !self.is_damaged(**owner, read.key, since)
+                && !self.health.was_unregistered(**owner, began)
+        };
         let replicas = owners.iter().filter(is_sound).count();
         let ring = &self.rings.newest().ring;
         let fallbacks = (0..self.processes.len()).filter(|other| {
@@ -631,4 +650,28 @@ impl World {
 /// Returns whether a request is a get that must find what its session has seen.
 fn has_session(request: &Request) -> bool {
     matches!(request, Request::Get(get) if !get.seen.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::story::Story;
+
+    #[test]
+    fn a_replica_counts_only_for_reads_that_begin_after_its_registration() {
+        let mut story = Story::begin(1);
+        let [restarted, other] = [0, 1].map(|position| story.owner(0, position));
+        story.world.crash(restarted, None);
+        story.world.start(restarted);
+        story.wait(5_000);
+        let world = &mut story.world;
+        let read = world.session.read(0, 2, world.now);
+        let registered = world.health.nodes[restarted]
+            .unregistered_at
+            .expect("a process starts unregistered");
+        for asked in [restarted, other] {
+            let replicas = |began| world.readers(asked, &read, began, world.now).replicas;
+            assert_eq!(replicas(registered), 2);
+            assert_eq!(replicas(registered + 1), 3);
+        }
+    }
 }

@@ -237,7 +237,9 @@ impl World {
         let healthy_quorum = |since: u64, needed: usize| {
             let healthy = self.healthy_around(node, &owners, since);
             let stores = |owner: &&usize| {
-                !self.damages[**owner].affects_token(token.get(), since)
+                let counts = !route.is_read || !self.health.was_unregistered(**owner, began);
+                counts
+                    && !self.damages[**owner].affects_token(token.get(), since)
                     && healthy.contains(owner)
                     && self.is_well(**owner, Degree::HasRoom, since)
             };
