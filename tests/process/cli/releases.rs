@@ -196,3 +196,15 @@ fn check_backup(release: &str) {
     dev.ok(&words("restore backup --merge"));
     check_data(&dev);
 }
+
+quorate_harness::on_each_engine!(a_cluster_of_0_4_0_starts);
+fn a_cluster_of_0_4_0_starts(engine: &str) {
+    let dev = start(&format!("0.4.0-{engine}"));
+    check_cluster(&dev);
+    assert_eq!(dev.engine(1), engine);
+}
+
+#[test]
+fn a_backup_of_0_4_0_is_restored_into_a_new_cluster() {
+    check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
+}
