@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::node::Node;
+use quorate_core::{message::Message, node::Node};
 use quorate_ring::ClusterConfig;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
@@ -19,7 +19,7 @@ use self::hindrance::{FailureCause, Refusals, Route, merging_key};
 use crate::{
     clients::{
         history::{Op, index_of},
-        workload::Call,
+        workload::{Attempt, Call},
     },
     oracle::{
         availability::{Count, PROMISE, is_refusal, refused, stalled, unreadable},
@@ -78,6 +78,9 @@ pub struct Health {
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
+    /// By serial number of a write, the errors about siblings that were sent to its node while its key was
+    /// crowded.
+    sibling_errors: BTreeMap<u64, Vec<String>>,
     /// The excused refusals that no success has followed yet.
     refusals: BTreeMap<Route, Refusals>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
@@ -117,7 +120,7 @@ impl Health {
             ring_changed: 0,
             adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
-
+            sibling_errors: BTreeMap::new(),
             refusals: BTreeMap::new(),
             owed: 0,
         }
@@ -139,6 +142,12 @@ impl Health {
     /// answer does not count, even if the node is registered by the time the read ends.
     fn was_unregistered(&self, node: usize, began: u64) -> bool {
         self.nodes[node].unregistered_at >= Some(began)
+    }
+
+    /// Returns whether an unknown outcome quotes a refusal that was sent while the write's key was crowded.
+    fn quotes_sibling_error(&self, serial: u64, error: &ErrorBody) -> bool {
+        let mut sent = self.sibling_errors.get(&serial).into_iter().flatten();
+        error.code == ErrorCode::UnknownOutcome && sent.any(|text| error.message.contains(text))
     }
 
     /// Records that a client has cancelled a request.
@@ -377,7 +386,7 @@ impl World {
         };
         let hindrance = self.hindrance(node, &self.owners_near(node, key), waiting);
         match error {
-            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
+            Some(error) if self.is_lost_in_a_crowd(&waiting.attempt, error) => {
                 excuse("availability", "the key has too many siblings");
             }
             Some(_) if self.has_waited_for_its_session(node, key, waiting) => {
@@ -492,12 +501,36 @@ impl World {
 
     /// Returns whether a write may have exceeded the limit of siblings. After several attempts, that is
     /// reported as an unknown outcome.
-    fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
-        let Call::Write(index) = call else {
+    fn is_lost_in_a_crowd(&self, attempt: &Attempt, error: &ErrorBody) -> bool {
+        let Call::Write(index) = &attempt.call else {
             return false;
         };
         let key = self.history.op(*index).key;
         error.code == ErrorCode::UnknownOutcome && self.is_crowded(key)
+            || self.health.quotes_sibling_error(attempt.serial, error)
+    }
+
+    /// Records a coordinator's refusal for too many siblings when it is sent, because another write may
+    /// replace the siblings before the refusal reaches `forwarder`.
+    pub(crate) fn record_sibling_error(&mut self, forwarder: usize, message: &Message) {
+        let Message::Forwarded {
+            response: Response::Error(error),
+            ..
+        } = message
+        else {
+            return;
+        };
+        if error.code != ErrorCode::TooManySiblings {
+            return;
+        }
+        for Waiting { attempt, .. } in self.processes[forwarder].waiting.values() {
+            if let Call::Write(index) = attempt.call
+                && self.is_crowded(self.history.op(index).key)
+            {
+                let sent = self.health.sibling_errors.entry(attempt.serial);
+                sent.or_default().push(error.message.clone());
+            }
+        }
     }
 
     /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further
@@ -654,7 +687,41 @@ fn has_session(request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::story::Story;
+    use quorate_wire::{Condition, ErrorBody, ErrorCode};
+
+    use crate::{options::Options, story::Story};
+
+    #[test]
+    fn a_refusal_for_siblings_is_judged_by_the_siblings_when_it_was_sent() {
+        let mut options = Options::calm(1);
+        options.limits.siblings_bytes_max = 400;
+        let mut story = Story::with(options);
+        let owners = &story.world.layout.owners[0];
+        let forwarder = (0..5).find(|node| !owners.contains(node));
+        let forwarder = forwarder.expect("three of five nodes are owners");
+        let refused = (0..=super::SIBLINGS_MAX).find_map(|_| {
+            let op = story.prepare(0, false, None, Condition::None);
+            let serial = story.start(forwarder, op);
+            let code = story.hear(serial).code();
+            (code == Some(ErrorCode::TooManySiblings)).then_some((op, serial))
+        });
+        let (op, serial) = refused.expect("blind writes reach a limit");
+        let seen = story.get(forwarder, 0, 3).seen();
+        assert_eq!(story.put(forwarder, 0, Some(seen)).1.code(), None);
+        story.wait(1_000);
+
+        let world = &mut story.world;
+        assert!(!world.is_crowded(0));
+        let unknown =
+            |text: &str| ErrorBody::new(ErrorCode::UnknownOutcome, format!("one reported: {text}"));
+        let quoted = unknown(&world.health.sibling_errors[&serial][0]);
+        let mut attempt = world.workload.write(0, op, &mut world.history);
+        attempt.serial = serial;
+        assert!(world.is_lost_in_a_crowd(&attempt, &quoted));
+        assert!(!world.is_lost_in_a_crowd(&attempt, &unknown("a timeout")));
+        attempt.serial += 1;
+        assert!(!world.is_lost_in_a_crowd(&attempt, &quoted));
+    }
 
     #[test]
     fn a_replica_counts_only_for_reads_that_begin_after_its_registration() {
