@@ -222,14 +222,15 @@ fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_st
         }
         let digest = story.stage(0, &[(Stage::Join, 5)]);
         story.world.network.set_cut(5, 2, true);
+        story.wait(3_000);
         story.ring(0, commit(&digest)).expect("it is agreed on");
-        story.wait(5_000);
-        let rows = story
-            .ring(0, RingRequest::Transfers)
-            .expect("a status")
-            .transfers;
-        let joiner = rows.iter().find(|row| row.node == "n6").expect("a row");
-        assert_eq!(joiner.unreachable_source.as_deref(), Some("n3"));
+        // At first, the new node may only be reconnecting.
+        for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
+            story.wait(ms);
+            let status = story.ring(0, RingRequest::Transfers).expect("a status");
+            let joiner = status.transfers.iter().find(|row| row.node == "n6");
+            assert_eq!(joiner.expect("a row").unreachable_source.as_deref(), blamed);
+        }
         change_buckets_while_moving(&mut story);
         assert_eq!(replicas(&shown(&mut story, 5, "logs")), Some(n));
         story.end();

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -42,6 +43,7 @@ pub(super) struct Plan {
     tokens: u128,
     tokens_done: u128,
     pub(super) meter: Meter,
+    pub(super) created: Instant,
 }
 
 impl Plan {
@@ -71,6 +73,7 @@ impl Plan {
             transfers,
             cursors: BTreeMap::new(),
             meter: Meter::new(cluster.now.mono, 0, 0),
+            created: cluster.now.mono,
         }
     }
 

@@ -39,6 +39,9 @@ use crate::{
 /// A checkpoint is due after this many pages, or with the first page after this time.
 const CHECKPOINT_PAGES: usize = 16;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a new plan reports no unreachable source. Members reject a new node until its join is staged,
+/// so it may still be reconnecting when the ring change begins.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
 /// The transfers that a node has planned, at most one plan for each reason.
 #[derive(Debug)]
@@ -270,10 +273,11 @@ impl TransferQueue {
 
     /// Returns a node from which the ring change still has to pull, and which this node cannot reach.
     pub(crate) fn unreachable_source(&self, cluster: &Cluster) -> Option<NodeId> {
-        if self.is_complete(Reason::RingChange) {
+        let plan = self.plans.get(&Reason::RingChange)?;
+        let unfinished = &plan.unfinished;
+        if unfinished.is_empty() || cluster.now.mono < plan.created + RECONNECT_GRACE {
             return None;
         }
-        let unfinished = &self.plans.get(&Reason::RingChange)?.unfinished;
         cluster
             .unreachable_members()
             .find(|node| unfinished.values().any(|transfer| transfer.source == *node))
