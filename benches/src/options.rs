@@ -92,7 +92,9 @@ impl QuorumsOptions {
 
 fn check_outputs(json: Option<&Path>, report: Option<&Path>) -> Result<(), ErrorBody> {
     let mut paths = json.into_iter().chain(report);
-    let misplaced = paths.find(|path| path.is_dir() || !path.with_file_name(".").is_dir());
+    let misplaced = paths.find(|path| {
+        path.is_dir() || path.to_string_lossy().ends_with('/') || !path.with_file_name(".").is_dir()
+    });
     let [json_file, report_file] = [json, report].map(|path| std::path::absolute(path?).ok());
     let message = if let Some(path) = misplaced {
         format!(

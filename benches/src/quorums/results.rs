@@ -5,7 +5,7 @@
 
 use std::{array, collections::BTreeMap, io, time::Duration};
 
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
 use super::plot::{self, StaleCurve};
@@ -231,6 +231,18 @@ impl<'a> QuorumResults<'a> {
         ];
         let events = self.events.iter().map(FaultEvent::text);
         parts.extend(events.reduce(|all, next| format!("{all}\n{next}")));
+        let mut total = OpStats::new();
+        for row in self.combinations.values() {
+            total.add(&row.stats);
+        }
+        if total.errors() > 0 {
+            parts.push(format!("errors: {}", total.errors_text()));
+        }
+        if total.errors.contains_key(ErrorCode::UnknownBucket.as_str()) {
+            let warning = "WARNING: a node did not know the scratch bucket, so some failures were not \
+                caused by the quorums. Start the measurement while all nodes can reach each other.";
+            parts.push(warning.to_owned());
+        }
         if self.is_saturated() {
             let warning = "WARNING: the load generator was overloaded, so these results overstate latency \
                 and miss stale reads. Lower --rate, or use an idle machine.";
@@ -241,7 +253,11 @@ impl<'a> QuorumResults<'a> {
     }
 
     fn summary_table(&self) -> String {
-        let time = |micros: Option<u64>| micros.map_or_else(|| "–".to_owned(), units::latency);
+        let time = |micros: Option<u64>| match micros {
+            None => "–".to_owned(),
+            Some(0) => "<1 µs".to_owned(),
+            Some(micros) => units::latency(micros),
+        };
         let rows = self.combinations.iter().map(|((r, w), row)| {
             let OpStats {
                 get, put, stale, ..
@@ -364,6 +380,13 @@ mod tests {
         assert!(results.text().contains("2 of 4"));
         assert!(results.text().contains("overloaded"));
         assert_eq!(results.plot().matches("<circle").count(), 4);
+        assert!(!results.text().contains("scratch bucket"));
+
+        let mut failed = probe(1, 0, false);
+        failed.read = Some(Err(ErrorBody::new(ErrorCode::UnknownBucket, "")));
+        results.record(failed);
+        assert!(results.text().contains("1 internal, 1 unknown_bucket"));
+        assert!(results.text().contains("did not know the scratch bucket"));
     }
 
     #[test]
