@@ -120,11 +120,23 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         many.is_ok() || code(&again) == Some(ErrorCode::Conflict),
         "{many:?} {again:?}"
     );
-    let refused = story.start_bucket(4, create("c", 1));
-    assert_eq!(
-        code(&story.hear_bucket(refused)),
-        Some(ErrorCode::Unavailable)
-    );
+    // The minority has missed "b", and must not claim that it does not exist.
+    for (change, expected) in [
+        (create("c", 1), ErrorCode::Unavailable),
+        (BucketChange::Drop.of("b"), ErrorCode::Unavailable),
+        (
+            BucketChange::Set(<_>::default()).of("b"),
+            ErrorCode::Unavailable,
+        ),
+        (
+            BucketChange::CreateIndex(<_>::default()).of("b"),
+            ErrorCode::Unavailable,
+        ),
+        (create("default", 1), ErrorCode::Conflict),
+    ] {
+        let refused = story.start_bucket(4, change);
+        assert_eq!(code(&story.hear_bucket(refused)), Some(expected));
+    }
     story.world.network.restore_links();
     story.wait(20_000);
     for node in 0..5 {

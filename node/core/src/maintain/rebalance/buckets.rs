@@ -115,6 +115,15 @@ impl RingChange {
         name: &str,
         change: &BucketChange,
     ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+        // In a minority, the catalogue may be outdated, so it cannot prove that something is missing. Report
+        // what already exists even there, because applications create their buckets at every start.
+        let majority = self.check_majority(cx, directory, "buckets");
+        let creates = matches!(change, BucketChange::Create(_))
+            || matches!(change, BucketChange::CreateIndex(_))
+                && cx.cluster.catalogue.find(name).is_ok();
+        if !creates {
+            majority.clone()?;
+        }
         let me = cx.cluster.me;
         let ring = &cx.cluster.ring;
         let limit = ring.replicas_limit();
@@ -132,7 +141,7 @@ impl RingChange {
         {
             next.keep_pending_stop(name, &cx.cluster.catalogue);
         }
-        self.check_majority(cx, directory, "buckets")?;
+        majority?;
         // Another node may propose the same change. Put the request's id into the configuration's
         // note, to tell afterwards whose proposal was chosen.
         let note = format!("bucket {name}: {} (request {:x})", change.verb(), handle.0);
