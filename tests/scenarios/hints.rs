@@ -67,6 +67,23 @@ fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
     story.end();
 }
 
+#[test]
+fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
+    let mut story = Story::with(sloppy(103));
+    let [a, full, dead] = owners(&story);
+    let (_, answer) = story.put(a, KEY, None);
+    story.wait(1_000);
+    story.world.processes[full].disk.set_full(true);
+    kill(&mut story, &[dead]);
+    let (second, _) = story.put(a, KEY, Some(answer.seen()));
+    for node in (0..5).filter(|node| *node != dead) {
+        assert_eq!(story.get(node, KEY, 2).ops(), [second]);
+    }
+    story.world.processes[full].disk.set_full(false);
+    start(&mut story, &[dead]);
+    story.end();
+}
+
 /// A fallback node forgets a key when it has delivered and deleted its hint. If it coordinates another write
 /// to that key, it must use a new dot epoch (actor id), so that no dot repeats.
 #[test]

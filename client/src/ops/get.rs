@@ -28,7 +28,8 @@ pub struct Got {
     /// How many nodes answered.
     pub answered: u8,
     /// How many of the answering nodes are fallbacks, which stand in for replicas that are out of
-    /// reach. If there are any, the read may have missed acknowledged writes.
+    /// reach. A replica that is too full to be repaired can count as one too. If there are any, the read may
+    /// have missed acknowledged writes, and a later read may return older data.
     pub fallbacks: u8,
 }
 

@@ -491,15 +491,8 @@ impl World {
                 && !owners.contains(other)
                 && answers(*other)
         });
-        let (away, present): (Vec<usize>, Vec<usize>) =
-            owners.iter().partition(|owner| self.is_away(node, **owner));
-        // A replica with a full disk still answers. If that completes a majority, the read must store its
-        // result on a majority of the replicas, and no fallback can help with that.
-        let is_full = |owner: &usize| self.processes[*owner].disk.is_full();
-        let needs_replicas = degree == Degree::Stores
-            && usize::from(read.r) <= present.len()
-            && present.iter().any(is_full);
-        let away = away.len() * usize::from(self.health.changed <= began && !needs_replicas);
+        let away = owners.iter().filter(|owner| self.is_away(node, **owner));
+        let away = away.count() * usize::from(self.health.changed <= began);
         Count {
             nodes: replicas + fallbacks.count().min(away),
             replicas,
@@ -746,24 +739,6 @@ mod tests {
             let replicas = |began| world.readers(asked, &read, began, world.now).replicas;
             assert_eq!(replicas(registered), 2);
             assert_eq!(replicas(registered + 1), 3);
-        }
-    }
-
-    #[test]
-    fn a_fallback_does_not_count_if_a_full_replica_completes_the_majority() {
-        let mut options = Options::calm(1);
-        options.sloppy = true;
-        let mut story = Story::with(options);
-        let [asked, full, dead] = [0, 1, 2].map(|position| story.owner(0, position));
-        story.wait(5_000);
-        let world = &mut story.world;
-        let now = world.now;
-        world.crash(dead, None);
-        for (is_full, r, nodes) in [(false, 2, 3), (true, 1, 3), (true, 2, 1), (true, 3, 2)] {
-            world.processes[full].disk.set_full(is_full);
-            world.record_health();
-            let read = world.session.read(0, r, now);
-            assert_eq!(world.readers(asked, &read, now, now).nodes, nodes);
         }
     }
 }

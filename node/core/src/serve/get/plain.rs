@@ -120,7 +120,7 @@ pub(crate) struct ReadOp {
     /// of them. During a ring change, a client's read needs them in both rings.
     repair_quorum: Quorum,
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
-    /// asked for hints, and replicas whose data is not trusted yet (see `try_count_as_fallback`).
+    /// asked for hints, and replicas that are not trusted yet or are too full to be repaired.
     fallbacks: Vec<NodeId>,
     calls: Gather<ReadCall, Answer>,
     /// The hedges that were due up to this instant have been handled.

@@ -241,6 +241,44 @@ fn a_read_repairs_the_replica_that_is_behind() {
     assert_eq!(fixture.copies()[0].0, from);
 }
 
+/// Starts a majority read of a key that only this node has. The second replica's disk is full.
+fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
+    fixture.plant("cart", fixture.record("cart", "milk"));
+    let get = fixture.ask(Request::Get(GetRequest {
+        bucket: "default".to_owned(),
+        key: "cart".into(),
+        pr: Some(pr),
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    }));
+    let (from, id) = fetches(fixture)[0];
+    fixture.answer(from, fetched(id, ReplicaState::Absent));
+    let (from, id) = fixture.copies()[0];
+    let verdict = Verdict::Overloaded(Limit::DiskFull);
+    fixture.answer(from, Message::Replicated { id, verdict });
+    get
+}
+
+#[test]
+fn a_full_replica_counts_as_a_fallback_only_as_a_last_resort() {
+    let mut fixture = Fixture::new(3);
+    let get = read_with_full_replica(&mut fixture, 0);
+    assert!(
+        fixture.reply(get).is_none(),
+        "the third replica may have room"
+    );
+
+    let mut fixture = Fixture::new(3);
+    fixture.stop(node(3));
+    let get = read_with_full_replica(&mut fixture, 1);
+    let got = fixture.got(get);
+    assert_eq!((got.siblings.len(), got.answered, got.fallbacks), (1, 2, 1));
+
+    let get = read_with_full_replica(&mut fixture, 2);
+    fixture.pass(5_000);
+    assert_eq!(fixture.code(get), "unavailable");
+}
+
 #[test]
 fn a_node_that_is_being_rebuilt_does_not_answer_a_read_of_one_copy_alone() {
     let mut fixture = Fixture::new(3);

@@ -9,12 +9,15 @@
 //! `unavailable` instead of reporting "not found".
 
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
-use super::{Answer, ReadOp};
+use super::{Answer, ReadOp, ReadPhase};
 use crate::{
-    model::{quorum::Quorum, versions::VersionSet},
-    runtime::context::Cx,
+    model::{
+        quorum::{Quorum, SloppyFallbacks},
+        versions::VersionSet,
+    },
+    runtime::{context::Cx, operation::Flow},
 };
 
 impl ReadOp {
@@ -59,6 +62,43 @@ impl ReadOp {
             self.fallbacks.push(node);
         }
         is_taken
+    }
+
+    /// Ends a sloppy read whose result cannot be stored on enough replicas, because their disks are full.
+    /// Sloppy writes succeed in this state, so their values must be readable too. The full replicas count as
+    /// fallbacks, which tells the client that a later read may return older data. Returns `None` if the
+    /// repair can still succeed, or if PR needs those replicas.
+    pub(super) fn end_without_full_replicas(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+        let ReadPhase::Repairing {
+            merged,
+            holders,
+            refusals,
+        } = &self.phase
+        else {
+            return None;
+        };
+        let full: Vec<NodeId> = refusals
+            .iter()
+            .filter(|(_, why)| *why == Limit::DiskFull.as_str())
+            .map(|(node, _)| *node)
+            .filter(|node| self.counts_as_replica(*node) && !holders.contains(node))
+            .collect();
+        let may_hold =
+            |node| holders.contains(&node) || !full.contains(&node) && cx.cluster.reaches(node);
+        let is_primary = |node| self.counts_as_replica(node) && !full.contains(&node);
+        // If the other replicas meet the quorum, the response would still promise a monotonic read.
+        if !self.rules.sloppy
+            || self.repair_quorum.is_met(may_hold)
+            || self.quorum.is_met(is_primary)
+            || !self
+                .quorum
+                .is_met_with(is_primary, SloppyFallbacks::For(&full))
+        {
+            return None;
+        }
+        let merged = merged.clone();
+        self.fallbacks.extend(full);
+        Some(self.end(cx, Ok(&merged)))
     }
 
     /// Returns how many more answers the read needs.

@@ -5,7 +5,7 @@
 //! A majority read waits for repair if a later majority read could otherwise miss its result. Any
 //! sufficiently large set of replicas will do. If one replica is unresponsive or rejects the repair,
 //! for example because its disk is full, the coordinator tries another, which may already have the
-//! result.
+//! result. If full disks leave too few replicas, a sloppy read responds without this guarantee (`fallback`).
 //!
 //! A read can also recover the coordinator's own corrupt record, but only if every other replica has
 //! responded since the corruption was detected.
@@ -215,7 +215,8 @@ impl ReadOp {
             refusals.insert(node, why);
             self.ask_another_replica(cx);
         }
-        self.wait()
+        self.end_without_full_replicas(cx)
+            .unwrap_or_else(|| self.wait())
     }
 
     /// Asks the best replica that has not been asked yet. False if there is none.
@@ -294,7 +295,7 @@ impl ReadOp {
         troubles.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
-             ({}). Try again, or ask for fewer with a lower r",
+             ({}). Check these replicas, and try again. A lower r may return stale data",
             &self.record_key,
             self.repair_quorum.needed(),
             self.quorum.owners().len(),
