@@ -56,6 +56,9 @@ const LATENESS_MAX: Duration = Duration::from_millis(5);
 const PROBES_MAX: usize = 10_000;
 /// How long to retry dropping the scratch bucket.
 const DROP_WITHIN: Duration = Duration::from_secs(30);
+/// How long to distrust the response that the scratch bucket does not exist. A node that was cut off during
+/// the creation says so until it notices the partition, or catches up.
+const MISSING_DOUBTED_FOR: Duration = Duration::from_secs(15);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs the measurement in a scratch bucket. Returns false if the results report a failure.
@@ -113,11 +116,11 @@ async fn create_bucket(client: &Client, options: &QuorumsOptions) -> Result<Buck
 
 async fn drop_bucket(client: &Client, name: &str) -> Result<(), ErrorBody> {
     note("dropping the scratch bucket");
-    let deadline = Instant::now() + DROP_WITHIN;
+    let began = Instant::now();
     while let Err(error) = client.admin().drop_bucket(name).await
-        && error.code() != ErrorCode::UnknownBucket
+        && (error.code() != ErrorCode::UnknownBucket || began.elapsed() < MISSING_DOUBTED_FOR)
     {
-        if Instant::now() >= deadline {
+        if began.elapsed() >= DROP_WITHIN {
             let message = format!(
                 "the scratch bucket may still exist: {error}. Remove it with `quorate bucket drop {name}`"
             );

@@ -465,7 +465,9 @@ impl QueryOp {
         let bucket = &self.plan.bucket.info.name;
         if !self.candidates.is_empty() {
             let message = format!(
-                "the replicas of an item in bucket {bucket:?} did not respond in time. Try again"
+                "the replicas of an item in bucket {bucket:?} did not respond in time, or could not \
+                 be repaired. Check `quorate cluster status` for nodes that are down or full, and try \
+                 again"
             );
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
