@@ -75,6 +75,24 @@ fn a_killed_node_fails_the_quorums_that_need_it() {
     wait_until_bucket_is_dropped(&dev);
 }
 
+/// The first node of the profile never learns of the scratch bucket.
+#[test]
+fn the_bucket_is_dropped_although_a_node_is_cut_off() {
+    let dev = Dev::start();
+    dev.insist(&words("dev cut n1"));
+    let name = wait_until("the majority has created and dropped a bucket", || {
+        let output = dev.bench(&words("quorums --duration 1s --rate 15"));
+        let text = String::from_utf8_lossy(&output.stderr);
+        let (_, rest) = text.split_once("created the scratch bucket ")?;
+        let name = rest.lines().next()?.to_owned();
+        (!text.contains("may still exist")).then_some(name)
+    });
+    wait_until("the bucket is gone", || {
+        let line = format!("bucket list --pin --node {}", dev.address(2));
+        !dev.insist(&words(&line)).to_string().contains(&name)
+    });
+}
+
 #[test]
 fn a_signal_reverts_the_faults_and_drops_the_bucket() {
     let dev = Dev::of(1);
