@@ -22,8 +22,8 @@ use crate::{
 /// latest expiry and the type of the newest. A new key gets the bucket's ttl.
 ///
 /// A renewal between the read and the write is preserved. In a bucket with siblings, the write must be able
-/// to see it: a renewal that is still in progress, or on the other side of a partition, can be lost. An edit of
-/// a document sets the expiry as a patch does, so it applies the bucket's ttl if there is one.
+/// to see it: a renewal that is still in progress, or on the other side of a partition, can be lost. An edit
+/// of a document sets the expiry as a patch does, so it applies the bucket's ttl if there is one.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
