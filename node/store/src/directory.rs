@@ -121,6 +121,14 @@ pub enum OpenError {
         /// Why the directory's format could not be determined.
         reason: String,
     },
+    /// The store is corrupt beyond repair. Its files are still in place.
+    #[error("the store in {} is corrupt and cannot be opened: {reason}", dir.display())]
+    Corrupt {
+        /// The path of the data directory.
+        dir: PathBuf,
+        /// The evidence.
+        reason: String,
+    },
     /// The operating system reported an error. Another attempt may succeed.
     #[error("cannot use {}: {reason}", path.display())]
     Io {

@@ -276,6 +276,10 @@ fn start(
         }) => (reason, has_commits),
         Err(NotStarted::Error(error)) => return Err(error),
     };
+    if (was_used || has_commits) && !options.may_set_aside {
+        let dir = directory.path().to_owned();
+        return Err(OpenError::Corrupt { dir, reason });
+    }
     let engine = directory.engine();
     let io = |error: io::Error| OpenError::io(&engine, &error);
     let moved_to = directory

@@ -72,9 +72,8 @@ pub struct DiskOptions {
     pub whole_compaction_bytes_max: u64,
     /// The maximum number of SSTable files kept open. The default is 900.
     pub open_files_max: usize,
-    /// Whether other replicas can rebuild a store that is [marked
-    /// corrupt](crate::DiskEngine::is_marked_corrupt). If not, which is the default, it stays in place, and
-    /// serves what is readable or fails to open.
+    /// Whether a store that is [corrupt beyond repair](crate::OpenError::Corrupt) may be moved to
+    /// `engine.refused-N` and replaced by an empty one. By default, opening such a store fails.
     pub may_set_aside: bool,
 }
 

@@ -57,6 +57,7 @@ pub(super) fn open(
     let dir = &config.data_dir;
     if !DiskEngine::is_marked_corrupt(dir) {
         match DiskEngine::open(dir, options) {
+            Err(OpenError::Corrupt { .. }) => {}
             Err(_) if DiskEngine::is_marked_corrupt(dir) => {}
             opened => return Ok(opened?),
         }
@@ -74,7 +75,7 @@ pub(super) fn open(
     })?;
     options.may_set_aside = agreed.is_some();
     DiskEngine::open(dir, options).map_err(|error| {
-        if agreed.is_none() && matches!(error, OpenError::Io { .. }) {
+        if agreed.is_none() && matches!(error, OpenError::Io { .. } | OpenError::Corrupt { .. }) {
             ServeError::LastCopy(error)
         } else {
             error.into()

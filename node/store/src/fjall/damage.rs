@@ -32,6 +32,7 @@ type Acknowledged = BTreeMap<u32, u32>;
 fn options() -> DiskOptions {
     DiskOptions {
         disk_reserve_bytes: 0,
+        may_set_aside: true,
         ..DiskOptions::default()
     }
 }
