@@ -636,7 +636,7 @@ impl Host {
         let free = self
             .disk
             .watchdog
-            .watch(|| fs4::available_space(&self.disk.dir).ok());
+            .watch(|| quorate_store::free_bytes(&self.disk.dir).ok());
         self.coordinate_store(&store, free);
         DiskState {
             used: store.disk_bytes(),

@@ -1,5 +1,9 @@
 //! Tests that every engine must pass. They run on each engine, and also compare the engines' results.
 
+pub(crate) mod child;
+mod faults;
+pub(crate) mod injection;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{

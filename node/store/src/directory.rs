@@ -9,7 +9,10 @@
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; never read again
 //! DIR/engine.tail-N      the torn end of a journal; never read again
 //! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
-//! DIR/drafts/            copies of tables that are being written
+//! DIR/engine.unfinished-N/  an engine whose creation a crash has interrupted; never read again
+//! DIR/drafts/            copies of tables, or of the whole engine, that are being written
+//! DIR/engine.repaired/   a finished copy of the engine, which is about to replace it
+//! DIR/engine.meta        a copy of the node's own state, see `disk::meta_copy`
 //! ```
 //!
 //! This module deletes only quarantined engines, on request, and ignores all other files in the directory.
@@ -39,6 +42,7 @@ pub const FORMAT: u32 = 4;
 const FIRST_FORMAT: u32 = 3;
 
 const FORMAT_PREFIX: &str = "quorate store ";
+const REPAIRED: &str = "engine.repaired";
 /// How the names in a data directory begin.
 const OWN_FILES: &[&str] = &[
     ".gitignore",
@@ -193,6 +197,8 @@ impl Directory {
         if found.is_none() {
             directory.write_format(FIRST_FORMAT).map_err(io)?;
         }
+        directory.finish_replacing_engine().map_err(io)?;
+        directory.remove_drafts().map_err(io)?;
         Ok(directory)
     }
 
@@ -206,6 +212,42 @@ impl Directory {
 
     pub(super) fn drafts(&self) -> PathBuf {
         self.path.join("drafts")
+    }
+
+    pub(super) fn remove_drafts(&self) -> io::Result<()> {
+        remove_folder(&self.drafts())
+    }
+
+    /// Replaces the closed engine by the one in [`drafts`](Self::drafts). If the process dies after the first
+    /// rename, the next one completes the replacement.
+    #[cfg(feature = "rocksdb")]
+    pub(super) fn replace_engine_by_draft(&self) -> io::Result<()> {
+        File::open(self.drafts())?.sync_all()?;
+        fs::rename(self.drafts(), self.path.join(REPAIRED))?;
+        self.finish_replacing_engine()
+    }
+
+    fn finish_replacing_engine(&self) -> io::Result<()> {
+        let repaired = self.path.join(REPAIRED);
+        if repaired.try_exists()? {
+            self.sync()?;
+            remove_folder(&self.engine())?;
+            fs::rename(repaired, self.engine())?;
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Links a corrupt SSTable to `engine.damaged-N`, and returns that path. An empty file stands for an
+    /// SSTable that is missing or cannot be linked.
+    pub(super) fn keep_corrupt_table(&self, table: &Path) -> io::Result<PathBuf> {
+        let kept = self.unused("engine.damaged-");
+        fs::hard_link(table, &kept).or_else(|_| File::create_new(&kept).map(drop))?;
+        Ok(kept)
+    }
+
+    pub(super) fn meta_copy(&self) -> PathBuf {
+        self.path.join("engine.meta")
     }
 
     pub(super) fn mark(&self) -> PathBuf {
@@ -310,6 +352,28 @@ pub(super) fn delete_quarantined(dir: &Path) -> io::Result<()> {
 /// Returns the path of the file in which an adapter reports corruption to the next start.
 pub(super) fn corruption_report(dir: &Path) -> PathBuf {
     dir.join("engine/CORRUPT")
+}
+
+/// Returns the bytes that are free on the disk of `dir`. A disk without inodes for new files counts as full.
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    /// Enough for a new WAL, a flush and a MANIFEST.
+    const INODES_MIN: u64 = 8;
+    let disk = rustix::fs::statvfs(dir)?;
+    // A file system that allocates inodes on demand reports none at all.
+    let has_inodes = disk.f_files == 0 || disk.f_favail >= INODES_MIN;
+    Ok(if has_inodes {
+        disk.f_bavail.saturating_mul(disk.f_frsize)
+    } else {
+        0
+    })
+}
+
+fn remove_folder(path: &Path) -> io::Result<()> {
+    if path.try_exists()? {
+        fs::remove_dir_all(path)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the engine for a directory that records the engine `found`.

@@ -5,6 +5,10 @@
 //! `Adapter`. There is one writer, and a commit is one batch with one `fdatasync`. Other threads read through
 //! a [`DiskReader`].
 //!
+//! Both engines handle a corrupt SSTable alike. The read or compaction that meets it reports to the
+//! maintenance thread, and waits. That thread drops the unreadable key ranges, and records them as gaps
+//! (`loss`), which the node refills from other replicas.
+//!
 //! A panic inside an engine, on any thread, leaves locks poisoned. The process must not continue
 //! after it, so its panic hook should abort. Install that hook after [`DiskEngine::open`], which
 //! catches a panic during opening and quarantines the engine.
@@ -13,19 +17,24 @@ pub(crate) mod adapter;
 mod buckets;
 pub(crate) mod layout;
 pub(crate) mod lifecycle;
+pub(crate) mod loss;
 pub(crate) mod maintenance;
+mod meta_copy;
 mod reader;
+pub(crate) mod sectors;
 pub(crate) mod statistics;
+pub(crate) mod wal;
 pub(crate) mod writer;
 
-use std::{fmt, io, path::Path};
+use std::{error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
 use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
 
 use self::{
     lifecycle::{Maintain, MaintenanceThread, NotStarted, Started},
-    maintenance::Halt,
+    maintenance::{Halt, RepairError},
+    reader::{REPAIRS_MAX, RETRY_PAUSE},
     writer::{SharedWriter, Writer},
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
@@ -35,9 +44,6 @@ use crate::{
     mark::{Mark, MarkContent},
     options::{DiskOptions, EngineKind},
 };
-
-/// At most this many damaged SSTables are repaired at startup, in order to read the `Meta` table.
-const REPAIRS_MAX: usize = 16;
 
 /// An open engine, and its only writer.
 pub struct DiskEngine {
@@ -59,23 +65,22 @@ impl DiskEngine {
     /// [`Opened`] reports every loss; the node decides what follows. After an error the directory
     /// cannot be used now, but nothing in it was given up.
     pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {
-        let was_marked = Self::is_marked_corrupt(dir);
-        let opened = Self::try_open(dir, options);
-        #[cfg(feature = "rocksdb")]
-        if let Err(error @ OpenError::Io { .. }) = &opened {
-            crate::rocks::report_failed_start(dir, &error.to_string());
-        }
-        match opened {
-            // The first reads have found corruption. The second attempt checks that finding.
-            Err(OpenError::Io { .. }) if !was_marked && Self::is_marked_corrupt(dir) => {
-                Self::try_open(dir, options)
-            }
-            opened => opened,
-        }
+        let reason = match Self::try_open(dir, options) {
+            Err(OpenError::Corrupt { reason, .. }) if options.may_set_aside => reason,
+            opened => return opened,
+        };
+        let moved_to = Directory::open(dir, options)?.quarantine_engine();
+        let moved_to = moved_to
+            .map_err(|error| OpenError::io(dir, &error))?
+            .display()
+            .to_string();
+        let (engine, mut opened) = Self::try_open(dir, options)?;
+        opened.refused = Some(Refused { moved_to, reason });
+        Ok((engine, opened))
     }
 
-    /// Returns whether the store in `dir` has failed on corruption or a bad sector. The next
-    /// [`open`](Self::open) sets it aside if the error recurs and [`DiskOptions::may_set_aside`] is set.
+    /// Returns whether the store in `dir` has failed on corruption that it could not repair. If the error
+    /// recurs, the next [`open`](Self::open) fails with [`OpenError::Corrupt`].
     pub fn is_marked_corrupt(dir: &Path) -> bool {
         corruption_report(dir).exists()
     }
@@ -96,23 +101,17 @@ impl DiskEngine {
         let existed = directory.engine().exists();
         let mark_path = directory.mark();
         let mark_io = |error: io::Error| OpenError::io(&mark_path, &error);
-        let (mut mark, found) = if mark_path.exists() {
-            Mark::open(&mark_path).map_err(mark_io)?
-        } else {
-            let mark = Mark::create(&mark_path).map_err(mark_io)?;
-            directory.sync().map_err(mark_io)?;
-            (
-                mark,
-                if existed {
-                    MarkContent::Damaged
-                } else {
-                    MarkContent::Sequence(0)
-                },
-            )
-        };
-
-        let was_used = existed && found != MarkContent::Sequence(0);
-        let (started, refused) = start(&directory, options, was_used)?;
+        if !mark_path.try_exists().map_err(mark_io)? {
+            // An empty mark is unreadable, so the loss is still reported if this start fails.
+            let created = if existed {
+                fs::write(&mark_path, "")
+            } else {
+                Mark::create(&mark_path).map(drop)
+            };
+            created.and_then(|()| directory.sync()).map_err(mark_io)?;
+        }
+        let (mut mark, found) = Mark::open(&mark_path).map_err(mark_io)?;
+        let started = start(&directory, options, existed.then_some(found))?;
         // The engine may have created its directory.
         directory
             .sync()
@@ -130,30 +129,23 @@ impl DiskEngine {
         };
         if reason.is_none() {
             mark.write(sequence).map_err(mark_io)?;
+        } else {
+            mark.meta_hash = None;
         }
-        let writer = Writer {
-            reader: DiskReader::new(started.adapter, directory.kind()),
-            mark,
-            sequence: last,
-            unsynced: false,
-            meta: None,
-            earlier_gaps: <_>::default(),
-            written_bytes: 0,
-            options,
-            directory,
-        };
+        let reader = DiskReader::new(started.adapter, directory.kind());
+        let writer = Writer::new(reader, mark, last, options, directory);
         let (engine, amnesia) = Self::begin(writer, started.maintain, reason.or(started.hole))?;
         let opened = Opened {
             sequence: engine.writer.lock().sequence,
             amnesia,
-            refused,
+            refused: None,
             trimmed: started.trimmed,
         };
         Ok((engine, opened))
     }
 
-    /// A read-only handle for other threads. If the operating system fails one of its reads, it repeats the
-    /// read until that succeeds, the file has been replaced, or the store has failed.
+    /// A read-only handle for other threads. A read that meets a corrupt block waits for the repair. A read
+    /// that the operating system fails is repeated until it succeeds or the store has failed.
     pub fn reader(&self) -> DiskReader {
         self.reader.clone().waiting_for_repair()
     }
@@ -166,7 +158,11 @@ impl DiskEngine {
         loss: Option<String>,
     ) -> Result<(Self, Option<LostWrites>), OpenError> {
         let path = writer.directory.engine();
+        let dir = writer.directory.path().to_owned();
         let reader = writer.reader.clone();
+        if let Ok(report) = fs::read_to_string(corruption_report(&dir)) {
+            reader.queue().suspect(&[], &report);
+        }
         let writer = SharedWriter::new(writer);
         let maintenance = MaintenanceThread::start(maintain, writer.clone());
         let mut engine = Self {
@@ -174,47 +170,61 @@ impl DiskEngine {
             reader,
             writer,
         };
+        let amnesia = engine.load_own_state(loss).map_err(|error| {
+            match engine.reader.queue().await_repair() {
+                Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
+                    dir: dir.clone(),
+                    reason,
+                },
+                Ok(()) | Err(_) => OpenError::io(&path, &error),
+            }
+        })?;
+        // Usually there is no report.
+        let _ = fs::remove_file(corruption_report(&dir));
+        Ok((engine, amnesia))
+    }
+
+    /// Stores `loss`, and loads the `Meta` table after any necessary repairs. Returns the stored loss.
+    fn load_own_state(
+        &mut self,
+        loss: Option<String>,
+    ) -> Result<Option<LostWrites>, Box<dyn Error>> {
         if let Some(reason) = loss {
             let write = Write::Put {
                 table: Table::Meta,
                 key: Bytes::from_static(DATA_LOSS_KEY),
                 value: Bytes::from(reason),
             };
-            let stored = engine
-                .commit(&[write], Persist::Now)
-                .and_then(|()| engine.flush());
-            stored.map_err(|error| OpenError::io(&path, &error))?;
+            self.commit(&[write], Persist::Now)?;
         }
-        let reason = engine
-            .load_meta()
-            .and_then(|()| engine.get(Table::Meta, DATA_LOSS_KEY));
-        let reason = reason.map_err(|error| OpenError::io(&path, &error))?;
-        let amnesia = reason.map(|reason| LostWrites {
-            reason: String::from_utf8_lossy(&reason).into_owned(),
-        });
-        Ok((engine, amnesia))
-    }
-
-    fn load_meta(&self) -> Result<(), Unreadable> {
-        for _ in 0..REPAIRS_MAX {
-            if self.writer.lock().load_meta().is_ok() {
-                return Ok(());
+        for repairs in 0..=REPAIRS_MAX {
+            self.reader.queue().await_repair()?;
+            match self.writer.lock().load_meta() {
+                Ok(()) => break,
+                Err(error) if repairs == REPAIRS_MAX => return Err(error.into()),
+                Err(_) => {}
             }
-            self.reader.queue().await_repair();
         }
-        self.writer.lock().load_meta()
+        self.flush()?;
+        Ok(self
+            .get(Table::Meta, DATA_LOSS_KEY)?
+            .map(|reason| LostWrites {
+                reason: String::from_utf8_lossy(&reason).into_owned(),
+            }))
     }
 
-    /// Calls `write`, and repeats it while a failed compaction blocks the database. Before each
-    /// repetition, waits for the maintenance thread to repair a damaged SSTable or stop the writer for
-    /// good.
+    /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
     fn write(&self, write: impl Fn(&mut Writer) -> Result<(), Halt>) -> Result<(), CommitError> {
         loop {
             let outcome = write(&mut self.writer.lock());
             match outcome {
                 Ok(()) => return Ok(()),
                 Err(Halt::Error(error)) => return Err(error),
-                Err(Halt::Poisoned) => self.reader.queue().await_repair(),
+                Err(Halt::Poisoned) => match self.reader.queue().await_repair() {
+                    Ok(()) => {}
+                    Err(RepairError::NoSpace) => return Err(CommitError::Full),
+                    Err(_) => thread::sleep(RETRY_PAUSE),
+                },
             }
         }
     }
@@ -253,47 +263,48 @@ impl Engine for DiskEngine {
     }
 }
 
-/// Opens the engine. If its files are corrupt, quarantines them and creates an empty engine. `was_used` is
-/// true if the files should hold a commit.
+/// Opens or creates the engine. `mark` is `None` if the engine does not exist yet.
 fn start(
     directory: &Directory,
     options: DiskOptions,
-    was_used: bool,
-) -> Result<(Started, Option<Refused>), OpenError> {
+    mark: Option<MarkContent>,
+) -> Result<Started, OpenError> {
+    let was_used = mark.is_some_and(|mark| mark != MarkContent::Sequence(0));
+    let marked = match mark {
+        Some(MarkContent::Sequence(sequence)) => sequence,
+        Some(MarkContent::Damaged) | None => 0,
+    };
     let open = || match directory.kind() {
-        EngineKind::Fjall => crate::fjall::open(directory, options),
+        EngineKind::Fjall => crate::fjall::open(directory, options, marked),
         #[cfg(feature = "rocksdb")]
-        EngineKind::RocksDb => crate::rocks::open(directory, options),
+        EngineKind::RocksDb => crate::rocks::open(directory, options, marked),
         #[cfg(not(feature = "rocksdb"))]
         EngineKind::RocksDb => unreachable!("a directory opens only with an engine of this build"),
     };
-    let (reason, has_commits) = match open() {
-        Ok(started) if was_used && started.sequence == 0 => ("it opened empty".to_owned(), true),
-        Ok(started) => return Ok((started, None)),
+    let corrupt = |reason| OpenError::Corrupt {
+        dir: directory.path().to_owned(),
+        reason,
+    };
+    match open() {
+        Ok(started) if was_used && started.sequence == 0 => {
+            return Err(corrupt("it opened empty".to_owned()));
+        }
+        Ok(started) => return Ok(started),
         Err(NotStarted::Corrupt {
             reason,
             has_commits,
-        }) => (reason, has_commits),
+        }) if was_used || has_commits => return Err(corrupt(reason)),
+        Err(NotStarted::Corrupt { .. }) => {}
         Err(NotStarted::Error(error)) => return Err(error),
-    };
-    if (was_used || has_commits) && !options.may_set_aside {
-        let dir = directory.path().to_owned();
-        return Err(OpenError::Corrupt { dir, reason });
     }
+    // A crash during the engine's creation leaves files that do not open. They never had a commit, so report
+    // no loss of data. Otherwise a power cut during a cluster's first start could leave several nodes waiting
+    // to be rebuilt from each other.
     let engine = directory.engine();
-    let io = |error: io::Error| OpenError::io(&engine, &error);
-    let moved_to = directory
-        .quarantine_engine()
-        .map_err(io)?
-        .display()
-        .to_string();
-    let started = open().map_err(|again| match again {
+    fs::rename(&engine, directory.unused("engine.unfinished-"))
+        .map_err(|error| OpenError::io(&engine, &error))?;
+    open().map_err(|again| match again {
         NotStarted::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
         NotStarted::Error(error) => error,
-    })?;
-    // A crash during the engine's creation leaves files that do not open. If they never had a
-    // commit, report no loss of data. Otherwise a power cut during a cluster's first start could
-    // leave several nodes waiting to be rebuilt from each other.
-    let refused = (was_used || has_commits).then_some(Refused { moved_to, reason });
-    Ok((started, refused))
+    })
 }

@@ -8,10 +8,8 @@
 //!   Otherwise damage in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
 //!
-//! Damage in a table is found by the checksum of a block when it is read, and reported as unreadable. The
-//! engine's maintenance thread then replaces the table by what can be read of it (`repair`). If a compaction
-//! finds the damage, commits wait for that. The maintenance thread also gives back the space of dead values
-//! (`space`).
+//! The maintenance thread replaces a corrupt SSTable by its readable parts (`repair`), and gives back the
+//! space of dead values (`space`).
 
 mod adapter;
 #[cfg(test)]
@@ -21,12 +19,13 @@ mod draft;
 mod journal;
 mod maintenance;
 #[cfg(test)]
-mod maintenance_tests;
+pub(crate) mod maintenance_tests;
 mod markers;
+mod reindex;
 mod repair;
 mod space;
 
-use std::{fs, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use self::{
     adapter::Fjall,
@@ -36,7 +35,7 @@ use self::{
 use crate::{
     directory::{Directory, OpenError},
     disk::{
-        adapter::{Adapter as _, read_number},
+        adapter::{Adapter as _, ReadError, read_number},
         layout::SEQUENCE_KEY,
         lifecycle::{NotStarted, Started},
     },
@@ -44,14 +43,13 @@ use crate::{
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory.
-pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Started, NotStarted> {
+/// Opens or creates the engine of a data directory. `marked` is the commit number in the mark.
+pub(crate) fn open(
+    directory: &Directory,
+    options: DiskOptions,
+    marked: u64,
+) -> Result<Started, NotStarted> {
     let path = directory.engine();
-    let drafts = directory.drafts();
-    if drafts.exists() {
-        fs::remove_dir_all(&drafts)
-            .map_err(|error| NotStarted::Error(OpenError::io(&drafts, &error)))?;
-    }
     let existed = path.exists();
     let (audit, trimmed) = if existed {
         audit(directory).map_err(NotStarted::Error)?
@@ -64,15 +62,22 @@ pub(crate) fn open(directory: &Directory, options: DiskOptions) -> Result<Starte
     if existed && !path.join("version").exists() {
         return Err(corrupt("its version file is missing"));
     }
-    let handles = match database::open(&path, options, WORKERS) {
+    let handles = match reindex::open(directory, options, WORKERS) {
         Some(Ok(handles)) => handles,
         Some(Err(error)) if is_damage(&error) => return Err(corrupt(&error.to_string())),
         Some(Err(error)) => return Err(NotStarted::Error(OpenError::io(&path, &error))),
         None => return Err(corrupt("it panicked while opening")),
     };
-    let mut fjall = Fjall::new(handles, path, options);
-    let sequence =
-        read_number(&*fjall.view(), &SEQUENCE_KEY).map_err(|error| corrupt(&error.to_string()))?;
+    let mut fjall = Fjall::new(handles, path.clone(), options);
+    let sequence = match read_number(&*fjall.view(), &SEQUENCE_KEY) {
+        Ok(sequence) => sequence,
+        // The commit of the repair stores a new number.
+        Err(ReadError::Corrupt(reason)) => {
+            fjall.queue.suspect(&SEQUENCE_KEY, &reason);
+            audit.last.unwrap_or(marked)
+        }
+        Err(ReadError::Io(reason)) => return Err(NotStarted::Error(OpenError::io(&path, &reason))),
+    };
     // With files missing, fjall opens as if it were new, and restarts its sequence numbers. After the next
     // start, old entries would then hide newer ones.
     if let Some(last) = audit.last.filter(|last| *last != sequence) {

@@ -9,6 +9,7 @@
 //! - a batch is applied completely or not at all;
 //! - a completion is marked `durable` only after a successful sync;
 //! - corrupt data is reported as an error, never as an absent key;
+//! - a corrupt block costs only its key range, which becomes a [gap](quorate_core::storage::gap);
 //! - nothing is acknowledged after a failed sync.
 //!
 //! `quorate-core` defines the record format and verifies each record's checksum.
@@ -48,7 +49,7 @@ pub mod worker;
 
 pub use self::{
     commit_loop::run,
-    directory::{FORMAT, OpenError},
+    directory::{FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
     engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
     memory::MemoryEngine,

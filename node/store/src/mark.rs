@@ -27,7 +27,7 @@ use std::{
 
 const MAGIC: [u8; 8] = *b"QRMARK\0\x01";
 const SLOT_BYTES: u64 = 4096;
-const RECORD_BYTES: usize = 20;
+const RECORD_BYTES: usize = 28;
 
 /// The open mark file, which stores the number of the last durable commit.
 #[derive(Debug)]
@@ -37,6 +37,9 @@ pub(super) struct Mark {
     dirty: bool,
     /// The last commit number that this process has written.
     written: u64,
+    /// The hash of the copy of the node's own state, if that copy is current. It is stored XORed with the
+    /// commit number, so that it turns invalid if release 0.4.0 overwrites only the number.
+    pub(super) meta_hash: Option<u64>,
 }
 
 /// What was read from an existing mark file.
@@ -63,6 +66,7 @@ impl Mark {
             slot: 0,
             dirty: false,
             written: 0,
+            meta_hash: None,
         };
         mark.write(0)?;
         mark.write(0)?;
@@ -79,13 +83,17 @@ impl Mark {
         // The file has two slots for the commit number. Write next to the slot that does not hold the
         // newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
-        let found = found.map_or(MarkContent::Damaged, MarkContent::Sequence);
+        let meta_hash = found.and_then(|(_, hash)| hash);
+        let found = found.map_or(MarkContent::Damaged, |(sequence, _)| {
+            MarkContent::Sequence(sequence)
+        });
         Ok((
             Self {
                 file,
                 slot,
                 dirty: false,
                 written: 0,
+                meta_hash,
             },
             found,
         ))
@@ -100,11 +108,23 @@ impl Mark {
         record[..8].copy_from_slice(&MAGIC);
         record[8..16].copy_from_slice(&sequence.to_le_bytes());
         let crc = crc32c::crc32c(&record[..16]);
-        record[16..].copy_from_slice(&crc.to_le_bytes());
+        record[16..20].copy_from_slice(&crc.to_le_bytes());
+        let hash = self.meta_hash.map_or(0, |hash| hash ^ sequence);
+        record[20..].copy_from_slice(&hash.to_le_bytes());
         self.file.write_all_at(&record, self.slot * SLOT_BYTES)?;
         self.slot = 1 - self.slot;
         self.dirty = true;
         Ok(())
+    }
+
+    /// Durably declares the copy of the node's own state outdated, although no commit has changed it.
+    #[cfg(feature = "rocksdb")]
+    pub(super) fn forget_meta_hash(&mut self) -> io::Result<()> {
+        self.meta_hash = None;
+        for slot in 0..2 {
+            self.file.write_all_at(&[0; 8], slot * SLOT_BYTES + 20)?;
+        }
+        self.file.sync_data()
     }
 
     /// Syncs the mark file.
@@ -117,13 +137,15 @@ impl Mark {
     }
 }
 
-fn read(file: &File, slot: u64) -> Option<u64> {
+/// Returns the commit number and the [hash](Mark::meta_hash) in a slot, if the slot is intact.
+fn read(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
     let mut record = [0; RECORD_BYTES];
     file.read_exact_at(&mut record, slot * SLOT_BYTES).ok()?;
-    let (body, crc) = record.split_first_chunk::<16>()?;
-    let intact = body[..8] == MAGIC && crc == crc32c::crc32c(body).to_le_bytes();
-    let sequence = body[8..].first_chunk()?;
-    intact.then(|| u64::from_le_bytes(*sequence))
+    let (body, rest) = record.split_first_chunk::<16>()?;
+    let intact = body[..8] == MAGIC && rest[..4] == crc32c::crc32c(body).to_le_bytes();
+    let sequence = u64::from_le_bytes(*body.last_chunk()?);
+    let hash = u64::from_le_bytes(*rest.last_chunk()?);
+    intact.then_some((sequence, (hash != 0).then_some(hash ^ sequence)))
 }
 
 #[cfg(test)]
@@ -161,7 +183,7 @@ mod tests {
         mark.write(3).unwrap();
         assert_eq!(
             read(&mark.file, 0),
-            Some(1),
+            Some((1, None)),
             "the good slot was overwritten"
         );
         damage(&path, 0);

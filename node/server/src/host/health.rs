@@ -92,15 +92,6 @@ impl HealthMonitor {
             inner.disk.used,
         ));
         let (store, config) = (inner.store.reader(), inner.node.view().config());
-        if store.is_corrupt() {
-            let message = format!(
-                "the store of {name} is corrupt, and is kept because it may hold the last copy of some \
-                 data: a rebuild needs all other members up and not rebuilding, and no bucket with only one \
-                 replica. If that is not possible, save what is readable and see \
-                 \"Corrupt data\" in the manual"
-            );
-            all.push(NodeCondition::warning(ConditionKind::CorruptStore, message));
-        }
         // The founding configuration has the oldest version even in a new cluster.
         if store.engine() == EngineKind::RocksDb
             && config.previous != 0

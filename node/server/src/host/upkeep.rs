@@ -6,10 +6,7 @@ use quorate_ring::NodeId;
 use quorate_store::{DiskEngine, DiskReader};
 
 use super::Host;
-use crate::{
-    config::error::ServeError,
-    disk::{rebuild::can_peers_rebuild, turns::is_turn_to_reopen},
-};
+use crate::disk::{rebuild::can_peers_rebuild, turns::is_turn_to_reopen};
 
 /// How long a new process needs to learn which members are down.
 const SETTLE_SECONDS: u64 = 20;
@@ -34,12 +31,6 @@ impl Host {
             let uptime = self.inner().node.view().status().uptime_seconds;
             uptime >= SETTLE_SECONDS && can_peers_rebuild(&config, me, is_up)
         };
-        // Taking turns keeps two corrupt nodes from relying on each other.
-        if store.is_corrupt() && is_turn && has_sources() {
-            let reason = "the other members can now rebuild it";
-            self.inner().failure = Some(ServeError::store(&self.disk.dir, &reason));
-            self.failed.cancel();
-        }
         let is_low = |free| free < self.disk.free_min.saturating_add(store.compaction_room());
         if config.suspends(me)
             && free.is_some_and(is_low)

@@ -1,6 +1,6 @@
 //! What the store needs of an engine: one ordered map of bytes, with atomic batches.
 
-use std::{any::Any, ops::Range, time::Duration};
+use std::{any::Any, ops::Range};
 
 use bytes::Bytes;
 
@@ -20,8 +20,10 @@ pub(crate) trait Adapter: Any + Send + Sync {
     /// Begins a read. A thread must not hold two views at once.
     fn view(&self) -> Box<dyn View + '_>;
 
-    /// Reports that a read from `key` on has failed, and for how long it has been retried.
-    fn report_failed_read(&self, key: &[u8], error: &ReadError, retried: Duration);
+    /// Returns whether this error of a read may be due to a corrupt SSTable or a bad sector.
+    fn needs_repair(&self, _error: &ReadError) -> bool {
+        true
+    }
 
     /// Delays a batch of this many bytes, for an engine that does not limit its backlog by itself.
     fn throttle(&self, _bytes: usize) -> Result<(), Halt> {
@@ -33,11 +35,6 @@ pub(crate) trait Adapter: Any + Send + Sync {
 
     /// Makes every earlier batch durable.
     fn sync(&self) -> Result<(), Halt>;
-
-    /// Whether the store was opened despite corruption that only a rebuild can repair.
-    fn is_corrupt(&self) -> bool {
-        false
-    }
 
     /// Returns the free disk space, in bytes, without which the engine could not reclaim any.
     fn compaction_room(&self) -> u64 {

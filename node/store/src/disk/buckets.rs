@@ -56,8 +56,9 @@ impl Density {
 }
 
 impl Buckets {
-    /// Adds the buckets of a commit, before any read can see it.
-    pub(crate) fn begin_commit(&mut self, writes: &[Write]) {
+    /// Adds the buckets of a commit, before any read can see it. Returns whether one of them is new.
+    pub(crate) fn begin_commit(&mut self, writes: &[Write]) -> bool {
+        let known = self.last_put.len();
         self.commits += 1;
         for write in writes {
             if let Write::Put {
@@ -69,6 +70,7 @@ impl Buckets {
                 self.last_put.insert(bucket_of(key), self.commits);
             }
         }
+        self.last_put.len() > known
     }
 
     pub(crate) const fn commits(&self) -> u64 {

@@ -8,7 +8,7 @@
 //! So each bucket is one range, in which the records have the order of their tokens. Pieces are only read
 //! one by one. They keep the order of tokens, in which a damaged block makes the narrowest gap.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use quorate_core::{
     model::key::past_prefix,
@@ -21,6 +21,16 @@ use quorate_core::{
 
 /// The key that stores the number of the last commit. No table has this prefix.
 pub(crate) const SEQUENCE_KEY: [u8; 1] = [0];
+
+/// A range of the engine's keys.
+pub(crate) type KeyRange = Range<Vec<u8>>;
+
+/// Returns the table of an engine's key, or `None` for the keys that count commits.
+pub(crate) fn table_of(engine_key: &[u8]) -> Option<Table> {
+    Table::ALL
+        .into_iter()
+        .find(|table| engine_key.starts_with(&[*table as u8]))
+}
 
 /// Returns the engine's key for a store key.
 pub(crate) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
@@ -49,7 +59,7 @@ pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u
 }
 
 /// Returns the engine's keys for a scan. A scan of records must name its bucket.
-pub(crate) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
+pub(crate) fn engine_range(table: Table, bounds: &Bounds) -> KeyRange {
     let key = |bound: &[u8]| key_in_bucket(table, bounds.only.unwrap_or(BucketId(0)), bound);
     let end = match &bounds.end[..] {
         [] => past_prefix(&key(&[])).to_vec(),
@@ -58,31 +68,43 @@ pub(crate) fn engine_range(table: Table, bounds: &Bounds) -> Range<Vec<u8>> {
     key(&bounds.start)..end
 }
 
-/// Returns the gaps that cover the lost keys of `table`, which has records or pieces. `buckets` are all that
-/// had records, if they are known.
-pub(crate) fn gaps(
-    table: Table,
-    lost: RangeInclusive<&[u8]>,
-    buckets: Option<&[BucketId]>,
-) -> Vec<Gap> {
-    let (low, high) = lost.into_inner();
+/// Returns the engine's keys for the records of a bucket that have the tokens of `gap`.
+pub(crate) fn records_in(bucket: BucketId, gap: Gap) -> KeyRange {
+    let key = |token: u64| key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
+    key(gap.first)..past_prefix(&key(gap.last)).into()
+}
+
+/// Returns the part of `range` whose keys begin with `prefix`, unless it is empty.
+pub(crate) fn within_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange> {
+    let part =
+        range.start.clone().max(prefix.into())..range.end.clone().min(past_prefix(prefix).into());
+    (!part.is_empty()).then_some(part)
+}
+
+/// Returns the numbers that follow `prefix` in the keys of `range`. The bounds need not be whole keys.
+pub(crate) fn tokens_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
+    let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of);
+    Gap::new(
+        token(&range.start).unwrap_or(0),
+        token(&range.end).unwrap_or(u64::MAX),
+    )
+}
+
+/// Returns the gaps that cover the records in `lost`. `buckets` are all that had records, if they are known.
+pub(crate) fn record_gaps(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let gap_in = |bucket: BucketId| {
-        let prefix = key_in_bucket(table, bucket, &[]);
-        let token = |key: &[u8]| key.strip_prefix(&prefix[..]).map(token_of);
-        let is_met = token(low).is_some() || (low..=high).contains(&&prefix[..]);
-        is_met.then(|| Gap {
-            first: token(low).unwrap_or(0),
-            last: token(high).unwrap_or(u64::MAX),
-            bucket: (table == Table::Objects).then_some(bucket),
+        let prefix = key_in_bucket(Table::Objects, bucket, &[]);
+        let tokens = tokens_after_prefix(&within_prefix(lost, &prefix)?, &prefix);
+        Some(Gap {
+            bucket: Some(bucket),
+            ..tokens
         })
     };
-    let [lowest, highest] = [low, high].map(|key| bucket_of(store_key(key)));
-    if table != Table::Objects || (low[0] == high[0] && lowest == highest) {
-        return gap_in(lowest).into_iter().collect();
-    }
+    let ids = tokens_after_prefix(lost, &[Table::Objects as u8]);
     match buckets {
+        _ if ids.first == ids.last => Vec::from_iter(gap_in(BucketId(ids.first))),
         Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),
-        // A whole bucket may have been between the two keys.
+        // A whole bucket may have been in the range.
         None => vec![Gap::new(0, u64::MAX)],
     }
 }
@@ -128,7 +150,7 @@ mod tests {
                 vec![(9, END)],
             ),
         ] {
-            let found = gaps(Table::Objects, &low[..]..=&high[..], buckets);
+            let found = record_gaps(&(low..high), buckets);
             let found: Vec<_> = found.iter().map(|gap| (gap.first, gap.last)).collect();
             assert_eq!(found, expected);
         }

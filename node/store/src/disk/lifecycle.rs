@@ -44,24 +44,30 @@ impl NotStarted {
 /// The handle of the maintenance thread. Dropping it stops the thread, and closes the engine.
 pub(super) struct MaintenanceThread {
     writer: SharedWriter,
+    adapter: Arc<dyn Adapter>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl MaintenanceThread {
     pub(super) fn start(maintain: Maintain, writer: SharedWriter) -> io::Result<Self> {
+        let adapter = writer.lock().reader.adapter.clone();
         let shared = writer.clone();
         let thread = thread::Builder::new().name("maintenance".to_owned());
         let thread = Some(thread.spawn(move || maintain(&shared))?);
-        Ok(Self { writer, thread })
+        Ok(Self {
+            writer,
+            adapter,
+            thread,
+        })
     }
 }
 
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
+        self.adapter.queue().change(|state| state.stop = true);
         // The lock keeps a repair from being cut in two.
         let writer = self.writer.lock();
-        writer.reader.queue().change(|state| state.stop = true);
-        writer.reader.adapter.close();
+        self.adapter.close();
         drop(writer);
         // Ignore a panic of the thread: the panic hook has already reported it.
         let _ = self.thread.take().map(JoinHandle::join);

@@ -1,17 +1,63 @@
 //! The requests that readers and the writer make of the maintenance thread, and the failure of the store.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the pause after a failed repair needs a clock"
+)]
 
 use std::{
-    fmt,
+    fmt, fs, io,
+    path::Path,
     sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use quorate_core::effect::api::Compaction;
 
-use crate::{engine::CommitError, options::MIB};
+use crate::{directory::corruption_report, engine::CommitError, options::MIB};
 
 /// How often the maintenance thread looks for work while a fjall store changes.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
+
+/// The pause after a failed repair is this, plus four times the duration of the attempt.
+const REPAIR_PAUSE: Duration = Duration::from_secs(2);
+
+/// The evidence that an SSTable may be corrupt.
+#[derive(Clone, Debug)]
+pub(crate) struct Suspicion {
+    /// The engine's key at which a read has failed. Empty if something else has failed.
+    pub(crate) key: Vec<u8>,
+    pub(crate) error: String,
+}
+
+/// Why a repair has failed. It has discarded nothing, and is repeated unless the store is unrepairable.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum RepairError {
+    #[error("the disk is too full to repair the store; free some space")]
+    NoSpace,
+    #[error("{0}")]
+    Io(String),
+    #[error("{0}")]
+    Unrepairable(String),
+}
+
+impl From<io::Error> for RepairError {
+    fn from(error: io::Error) -> Self {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        ) {
+            Self::NoSpace
+        } else {
+            Self::Io(error.to_string())
+        }
+    }
+}
+
+impl From<Halt> for RepairError {
+    fn from(halt: Halt) -> Self {
+        Self::Io(halt.to_string())
+    }
+}
 
 /// Why an engine did not write or sync.
 #[derive(Debug, thiserror::Error)]
@@ -55,10 +101,12 @@ pub(crate) struct MaintenanceQueue {
 pub(crate) struct MaintenanceState {
     /// True once the engine closes.
     pub(crate) stop: bool,
-    /// The key at which a read or scan has failed. The search for a damaged SSTable starts there.
-    pub(crate) suspect: Option<Vec<u8>>,
-    /// True while the writer waits for the maintenance thread to look for damage.
-    pub(crate) is_awaited: bool,
+    /// Set from a failed read or compaction until a repair has succeeded.
+    pub(crate) suspicion: Option<Suspicion>,
+    /// Why the last attempt at that repair has failed, and when the next one is due.
+    pub(crate) failed_repair: Option<(RepairError, Instant)>,
+    /// How many repairs have succeeded.
+    pub(crate) repairs: u64,
     /// Why the store refuses all further commits.
     pub(crate) failure: Option<String>,
     /// Compaction requests are numbered; this is the number of the latest one.
@@ -75,10 +123,10 @@ pub(crate) struct Pauses {
 }
 
 impl MaintenanceState {
-    /// True if the maintenance thread must interrupt its compaction: the engine closes, or the writer
-    /// waits.
+    /// True if the maintenance thread must interrupt its compaction: the engine closes, or reads and
+    /// commits wait for a repair.
     pub(crate) const fn is_urgent(&self) -> bool {
-        self.stop || self.is_awaited
+        self.stop || (self.suspicion.is_some() && self.failed_repair.is_none())
     }
 }
 
@@ -108,26 +156,77 @@ impl MaintenanceQueue {
         self.state().failure.clone().map_or(Ok(()), failed)
     }
 
-    /// Blocks until the maintenance thread has looked for damaged SSTables, and has repaired what it could.
-    pub(crate) fn await_repair(&self) {
-        self.change(|state| state.is_awaited = true);
-        drop(
-            self.changed
-                .wait_while(self.state(), |state| state.is_awaited),
-        );
+    /// Fails if the engine is closing or has failed, so that a repair must not go on.
+    pub(crate) fn check_running(&self) -> Result<(), RepairError> {
+        if self.state().stop {
+            return Err(RepairError::Io("the store is closing".to_owned()));
+        }
+        Ok(self.check()?)
     }
 
-    /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested or a read has failed.
+    /// Asks the maintenance thread for a repair, unless one is pending. See [`Suspicion`] for the arguments.
+    pub(crate) fn suspect(&self, key: &[u8], error: &(impl fmt::Display + ?Sized)) -> Halt {
+        let (key, error) = (key.to_vec(), error.to_string());
+        self.change(|state| _ = state.suspicion.get_or_insert(Suspicion { key, error }));
+        Halt::Poisoned
+    }
+
+    /// Blocks during the first attempt at a pending repair. Fails if the repair is still pending afterwards.
+    pub(crate) fn await_repair(&self) -> Result<(), RepairError> {
+        let waited = self
+            .changed
+            .wait_while(self.state(), |state| state.is_urgent() && !state.stop);
+        let failed = waited
+            .unwrap_or_else(PoisonError::into_inner)
+            .failed_repair
+            .clone();
+        failed.map_or_else(|| self.check_running(), |(error, _)| Err(error))
+    }
+
+    /// Runs `repair` if one is due. An unrepairable store fails, and leaves a report in the data directory
+    /// `dir` for the next start.
+    pub(crate) fn run_repair(
+        &self,
+        dir: &Path,
+        repair: impl FnOnce(&Suspicion) -> Result<(), RepairError>,
+    ) {
+        let began = Instant::now();
+        let state = self.state();
+        let is_due = state
+            .failed_repair
+            .as_ref()
+            .is_none_or(|(_, due)| *due <= began && state.failure.is_none());
+        let Some(suspicion) = state.suspicion.clone().filter(|_| is_due) else {
+            return;
+        };
+        let was_failing = state.failed_repair.is_some();
+        drop(state);
+        let Err(error) = self.check_running().and_then(|()| repair(&suspicion)) else {
+            return self.change(|state| {
+                (state.suspicion, state.failed_repair) = (None, None);
+                state.repairs += 1;
+            });
+        };
+        if matches!(error, RepairError::Unrepairable(_)) {
+            // If the report is lost, a later read finds the corruption again.
+            let _ = fs::write(corruption_report(dir), &suspicion.error);
+            self.fail("a repair", &error);
+        } else if !was_failing {
+            tracing::error!(cause = suspicion.error, %error, "the store cannot be repaired yet; retrying");
+        }
+        let due = Instant::now() + REPAIR_PAUSE + began.elapsed() * 4;
+        self.change(|state| state.failed_repair = Some((error, due)));
+    }
+
+    /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested.
     pub(crate) fn sleep_until_needed(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| {
-            !state.is_urgent()
-                && state.suspect.is_none()
-                && state.wished <= state.compaction.fulfilled
+            !state.is_urgent() && state.wished <= state.compaction.fulfilled
         };
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 
-    /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.
+    /// Puts the maintenance thread to sleep for `time`, or until the engine closes or needs a repair.
     pub(crate) fn sleep(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| !state.is_urgent();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));

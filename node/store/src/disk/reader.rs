@@ -1,14 +1,10 @@
 //! Reads the store from any thread: completes records with their pieces, merges buckets, and retries.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "an error that lasts is told by its time"
-)]
 
 use std::{
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::{Buf as _, Bytes};
@@ -21,7 +17,7 @@ use quorate_core::{
 use super::{
     adapter::{Adapter, Entries, Entry, ReadError, View},
     buckets::{Buckets, Merge, entry_bytes},
-    layout::{engine_key, engine_range, key_in_bucket, store_key},
+    layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
     maintenance::MaintenanceQueue,
     statistics::Statistics,
 };
@@ -31,7 +27,10 @@ use crate::{
 };
 
 /// The pause before a failed read is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// One read, or one start of the store, waits for at most this many repairs.
+pub(super) const REPAIRS_MAX: usize = 16;
 
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
@@ -39,7 +38,7 @@ pub struct DiskReader {
     pub(crate) adapter: Arc<dyn Adapter>,
     engine: EngineKind,
     buckets: Arc<Mutex<Buckets>>,
-    /// True if this handle repeats the reads that the operating system has failed.
+    /// True if this handle waits for repairs, and repeats the reads that the operating system has failed.
     waits_for_repair: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
 }
@@ -201,7 +200,7 @@ impl DiskReader {
     }
 
     /// Returns the buckets that may have records. The first call finds them, with one seek for each.
-    fn list_buckets(&self) -> Result<Vec<BucketId>, Unreadable> {
+    pub(super) fn list_buckets(&self) -> Result<Vec<BucketId>, Unreadable> {
         if let Some(buckets) = self.buckets().list() {
             return Ok(buckets);
         }
@@ -289,11 +288,6 @@ impl DiskReader {
         self.queue().state().pauses.must_wait = !is_allowed;
     }
 
-    /// Returns whether the store was opened despite corruption. It does not compact until it is rebuilt.
-    pub fn is_corrupt(&self) -> bool {
-        self.adapter.is_corrupt()
-    }
-
     /// Returns the free bytes that the engine needs for its next compaction.
     pub fn compaction_room(&self) -> u64 {
         self.adapter.compaction_room()
@@ -308,30 +302,48 @@ impl DiskReader {
         self.adapter.queue()
     }
 
-    /// Runs a read that begins at `key`, and tells the adapter if it fails.
+    /// Runs a read that begins at `key`, and requests a repair if it fails.
+    ///
+    /// The node overwrites an unreadable record with the copies of other replicas, which may be older. So an
+    /// error that may pass, or that a repair may remove without loss, must look like a slow disk.
     fn read_at<T>(
         &self,
         key: &[u8],
         read: impl Fn(&dyn View) -> Result<T, ReadError>,
     ) -> Result<T, Unreadable> {
-        let mut failed_at = None;
+        let queue = self.queue();
+        let mut repairs_before = None;
+        let mut waits = 0..REPAIRS_MAX;
         loop {
             let error = match read(&*self.adapter.view()) {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
-            let retried = failed_at.get_or_insert_with(Instant::now).elapsed();
-            self.adapter.report_failed_read(key, &error, retried);
-            // The node overwrites an unreadable record with the copies of other replicas, which may be
-            // older. So an error that may pass must look like a slow disk, not like damage.
-            if matches!(error, ReadError::Corrupt(_))
-                || !self.waits_for_repair
-                || self.failure().is_some()
-            {
+            // The error may come from a file that has been replaced since the read began.
+            let repairs = queue.state().repairs;
+            if repairs_before.replace(repairs) != Some(repairs) {
+                continue;
+            }
+            if self.adapter.needs_repair(&error) {
+                queue.suspect(key, &error);
+            }
+            let may_succeed = self.waits_for_repair
+                && match error {
+                    // A node that is loading its Merkle hashes learns of their loss only from the error.
+                    ReadError::Corrupt(_) => {
+                        table_of(key) != Some(Table::Trees)
+                            && waits.next().is_some()
+                            && queue.await_repair().is_ok()
+                    }
+                    ReadError::Io(_) => {
+                        thread::sleep(RETRY_PAUSE);
+                        self.failure().is_none()
+                    }
+                };
+            if !may_succeed {
                 let reason = error.to_string();
                 return Err(Unreadable { reason });
             }
-            thread::sleep(RETRY_PAUSE);
         }
     }
 }
@@ -347,10 +359,6 @@ fn load(
         return Ok(Some((key, head)));
     }
     let get = |table, key: &[u8]| view.get(&engine_key(table, key));
-    let record = match pieces::complete(&key, head.clone(), get) {
-        // The head alone tells the node which record is corrupt. Its read of that key informs the adapter.
-        Err(ReadError::Corrupt(_)) => Some(head),
-        record => record?,
-    };
+    let record = pieces::complete(&key, head, get)?;
     Ok(record.map(|record| (key, record)))
 }

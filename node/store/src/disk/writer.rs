@@ -1,7 +1,7 @@
 //! Commits batches: numbers them, keeps the disk reserve, and writes the mark.
 //!
-//! The writer keeps a copy of the node's own state in memory. No other replica has that state, so the
-//! copy is the only way to repair it.
+//! The writer keeps a copy of the node's own state in memory and in a [file](meta_copy). No other replica has
+//! that state, so the copy is the only way to repair it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Table, Unreadable, Write,
+    BucketId, Table, Unreadable, Write,
     gap::Gap,
     quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
 };
@@ -19,10 +19,11 @@ use super::{
     adapter::Batch,
     layout::{SEQUENCE_KEY, engine_key},
     maintenance::Halt,
+    meta_copy,
     reader::DiskReader,
 };
 use crate::{
-    directory::Directory,
+    directory::{Directory, free_bytes},
     engine::{Bounds, CommitError, Persist},
     mark::Mark,
     options::DiskOptions,
@@ -42,9 +43,11 @@ pub(crate) struct Writer {
     /// The number of the last commit ever made. The next commit gets the following number.
     pub(crate) sequence: u64,
     pub(crate) unsynced: bool,
-    /// An in-memory copy of the `Meta` table, without quarantined records. None until the table has
-    /// been read.
-    pub(crate) meta: Option<BTreeMap<Bytes, Bytes>>,
+    /// The `Meta` table, without quarantined records. Until the table has been read, this is the saved copy,
+    /// or `None` if that is outdated.
+    pub(crate) meta: Option<meta_copy::Rows>,
+    /// The buckets in the saved copy, for a repair before the store can list them.
+    saved_buckets: Option<Vec<BucketId>>,
     /// Every gap since the engine was opened, also the closed ones: the node learns late of their closing.
     pub(crate) earlier_gaps: BTreeSet<Gap>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
@@ -69,6 +72,31 @@ impl SharedWriter {
 }
 
 impl Writer {
+    pub(super) fn new(
+        reader: DiskReader,
+        mark: Mark,
+        sequence: u64,
+        options: DiskOptions,
+        directory: Directory,
+    ) -> Self {
+        let saved = mark
+            .meta_hash
+            .and_then(|hash| meta_copy::load(&directory.meta_copy(), hash));
+        let (meta, saved_buckets) = saved.unzip();
+        Self {
+            reader,
+            mark,
+            sequence,
+            unsynced: false,
+            meta,
+            saved_buckets,
+            earlier_gaps: BTreeSet::new(),
+            written_bytes: 0,
+            options,
+            directory,
+        }
+    }
+
     /// Applies all writes or none, whatever the free space.
     pub(crate) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
         self.reader.queue().check()?;
@@ -88,11 +116,43 @@ impl Writer {
             self.unsynced = false;
             self.write_mark()?;
         }
+        self.save_meta()?;
         self.mark.sync().map_err(|error| {
             self.reader
                 .queue()
                 .fail("sync of the commit marker", &error)
         })
+    }
+
+    /// Saves the copy of the node's own state, if it is outdated. On a full disk, it stays outdated.
+    pub(crate) fn save_meta(&mut self) -> Result<(), Halt> {
+        if self.mark.meta_hash.is_some() || self.unsynced {
+            return Ok(());
+        }
+        // The list is incomplete until the store has opened.
+        let buckets = self.reader.buckets().list();
+        let Some((rows, buckets)) = self.meta.as_ref().zip(buckets) else {
+            return Ok(());
+        };
+        self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy(), rows, &buckets);
+        // Neither slot of the mark may keep an earlier hash for this commit number.
+        self.write_mark()?;
+        self.write_mark()
+    }
+
+    /// Returns the buckets that may have records in an SSTable, if they are known.
+    pub(super) fn known_buckets(&self) -> Option<Vec<BucketId>> {
+        self.reader
+            .buckets()
+            .list()
+            .or_else(|| self.saved_buckets.clone())
+    }
+
+    /// Takes note of writes that a repair is about to install without a commit.
+    #[cfg(feature = "rocksdb")]
+    pub(crate) fn adopt(&mut self, writes: &[Write]) -> std::io::Result<()> {
+        self.update_meta_copy(writes);
+        self.mark.forget_meta_hash()
     }
 
     /// Refuses writes that the disk has no room for.
@@ -107,7 +167,7 @@ impl Writer {
         if reserve == 0 || puts.peek().is_none() {
             return Ok(());
         }
-        let left = fs4::available_space(self.directory.path()).map_err(|error| {
+        let left = free_bytes(self.directory.path()).map_err(|error| {
             Halt::Error(CommitError::Failed(format!(
                 "cannot determine free disk space: {error}"
             )))
@@ -139,7 +199,7 @@ impl Writer {
         }
     }
 
-    /// Loads the `Meta` table, except quarantined records, into memory.
+    /// Loads the `Meta` table, except quarantined records, and the list of buckets.
     pub(crate) fn load_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
         for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
@@ -159,8 +219,9 @@ impl Writer {
             }
         }
         self.meta = Some(meta);
+        self.mark.meta_hash = None;
         self.publish_gaps();
-        Ok(())
+        self.reader.list_buckets().map(drop)
     }
 
     fn apply(&mut self, writes: &[Write], persist: Persist) -> Result<(), Halt> {
@@ -175,7 +236,9 @@ impl Writer {
         changes.sort_by(|(a, _), (b, _)| a.cmp(b));
         changes.dedup_by(|(a, _), (b, _)| a == b);
         changes.push((SEQUENCE_KEY.to_vec(), Some(&number)));
-        self.reader.buckets().begin_commit(writes);
+        if self.reader.buckets().begin_commit(writes) {
+            self.mark.meta_hash = None;
+        }
         self.reader
             .adapter
             .write(&Batch { sequence, changes }, persist)?;
@@ -193,6 +256,7 @@ impl Writer {
                 && !write.key().starts_with(QUARANTINE_PREFIX)
                 && let Some(meta) = &mut self.meta
             {
+                self.mark.meta_hash = None;
                 has_gap |= Gap::parse(write.key()).is_some();
                 match write {
                     Write::Put { key, value, .. } => {

@@ -17,17 +17,20 @@ use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
 
 use super::{
     database::{self, is_damage},
-    markers,
+    markers, reindex,
 };
 use crate::{
+    directory::free_bytes,
     disk::{
         adapter::{Adapter, Batch, Entries, ReadError, View},
+        layout::SEQUENCE_KEY,
         maintenance::{Halt, MaintenanceQueue},
         statistics::{Stalls, Statistics},
+        wal::WalWatch,
         writer::Writer,
     },
     engine::{self, CommitError, Persist},
-    options::DiskOptions,
+    options::{DiskOptions, MIB},
 };
 
 /// How often the writer checks whether a memtable has been written to disk.
@@ -54,6 +57,7 @@ pub(super) struct Fjall {
     /// True if commits were already missing from the journals at startup. That loss has been reported.
     pub(super) had_hole: bool,
     path: PathBuf,
+    wal: Mutex<WalWatch>,
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
     stalls: Stalls,
@@ -80,6 +84,7 @@ impl Fjall {
             reads: Mutex::default(),
             journaled: AtomicU64::default(),
             had_hole: false,
+            wal: WalWatch::new(path.clone(), "jnl").into(),
             path,
             options,
             queue: MaintenanceQueue::default(),
@@ -129,24 +134,45 @@ impl Fjall {
             .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
     }
 
+    /// Fails, and requests a repair, if a compaction or a flush has failed.
+    pub(super) fn check_background(&self) -> Result<(), Halt> {
+        if self.is_poisoned() {
+            Err(self.queue.suspect(&[], &Halt::Poisoned))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns whether the disk has room to journal this many bytes, and to flush the memtables. fjall cannot
+    /// go on after a failed write to its journal.
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        let buffered = self.handles().map_or(0, |(db, _)| db.write_buffer_size());
+        !free_bytes(&self.path).is_ok_and(|free| free < 2 * bytes as u64 + buffered + MIB)
+    }
+
+    pub(super) fn wal(&self) -> MutexGuard<'_, WalWatch> {
+        self.wal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Closes the database, calls `change` while nobody uses its files, and opens it with this many
     /// threads. Reads wait meanwhile. The caller holds the writer, and no handle of the database or its
     /// tables.
     pub(super) fn reopen(
         &self,
-        _writer: &Writer,
+        writer: &Writer,
         workers: usize,
         change: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), Halt> {
         self.queue.check()?;
         // A closed store stays closed.
         self.handles()?;
-        self.try_reopen(workers, change)
+        self.try_reopen(writer, workers, change)
             .map_err(|error| self.queue.fail("reopening", &error))
     }
 
     fn try_reopen(
         &self,
+        writer: &Writer,
         workers: usize,
         change: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
@@ -166,9 +192,17 @@ impl Fjall {
             .unwrap_or_else(PoisonError::into_inner);
         *readable = None;
         change()?;
-        let opened = database::open(&self.path, self.options, workers);
+        let opened = reindex::open(&writer.directory, self.options, workers);
         let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
         let (db, keyspace) = opened.map_err(io::Error::other)?;
+        let number = journaled.to_le_bytes();
+        if journaled > 0
+            && keyspace
+                .get(SEQUENCE_KEY)
+                .is_ok_and(|found| found.as_deref() != Some(&number))
+        {
+            return Err(io::Error::other("a journal is missing"));
+        }
         *readable = Some(keyspace.clone());
         *self.lock() = Some((db, keyspace));
         Ok(())
@@ -177,15 +211,10 @@ impl Fjall {
     /// Compacts until level 0 has room for another run.
     fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), Halt> {
         while keyspace.tree.l0_run_count() >= RUNS_MAX {
-            if self.is_poisoned() {
-                return Err(Halt::Poisoned);
-            }
+            self.check_background()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL),
-                Err(error) if is_damage(&error) => {
-                    self.queue.state().suspect.get_or_insert_default();
-                    return Err(Halt::Poisoned);
-                }
+                Err(error) if is_damage(&error) => return Err(self.queue.suspect(&[], &error)),
                 Err(error) => return Err(self.queue.fail("a compaction", &error)),
             }
         }
@@ -194,9 +223,7 @@ impl Fjall {
 
     fn await_flush(&self, keyspace: &Keyspace) -> Result<(), Halt> {
         while keyspace.sealed_memtable_count() > 0 {
-            if self.is_poisoned() {
-                return Err(Halt::Poisoned);
-            }
+            self.check_background()?;
             thread::sleep(FLUSH_POLL);
         }
         Ok(())
@@ -204,7 +231,7 @@ impl Fjall {
 
     fn halt(&self, what: &str, error: &fjall::Error) -> Halt {
         if matches!(error, fjall::Error::Poisoned) {
-            return Halt::Poisoned;
+            return self.queue.suspect(&[], &Halt::Poisoned);
         }
         self.queue.fail(what, error)
     }
@@ -215,13 +242,11 @@ impl Adapter for Fjall {
         Box::new(self.begin_read())
     }
 
-    fn report_failed_read(&self, key: &[u8], _: &ReadError, _: Duration) {
-        self.queue
-            .change(|state| state.suspect = Some(key.to_vec()));
-    }
-
     fn throttle(&self, bytes: usize) -> Result<(), Halt> {
         let (db, keyspace) = self.handles()?;
+        if !self.has_room(bytes) {
+            return Err(Halt::Error(CommitError::Full));
+        }
         // Many short delays spare clients one long stop.
         let excess = keyspace.tree.l0_run_count().saturating_sub(RUNS_UNHURRIED);
         if excess > 0 {
@@ -291,9 +316,22 @@ impl Adapter for Fjall {
     }
 
     fn close(&self) {
+        let mut wal = self.wal();
+        let is_wal_deleted = wal.is_deleted();
+        if is_wal_deleted && let Ok((_, keyspace)) = self.handles() {
+            // Older journals may be gone too, and only the newest one can be restored.
+            if let Err(error) = keyspace.tree.flush_active_memtable(0) {
+                self.queue
+                    .fail("saving the deleted write-ahead log", &error);
+            }
+        }
         // Release the lock before the wait for compactions.
         let handles = self.lock().take();
         drop(handles);
+        if is_wal_deleted && let Err(error) = wal.restore() {
+            self.queue
+                .fail("saving the deleted write-ahead log", &error);
+        }
     }
 }
 

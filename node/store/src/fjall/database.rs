@@ -91,15 +91,20 @@ pub(super) fn audit_journals(engine: &Path) -> io::Result<Audit> {
 /// space is no reason to give up a data directory.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
-        return matches!(
-            error.kind(),
-            io::ErrorKind::UnexpectedEof
-                | io::ErrorKind::InvalidData
-                | io::ErrorKind::InvalidInput
-                | io::ErrorKind::NotFound
-                | io::ErrorKind::AlreadyExists
-                | io::ErrorKind::Other
-        );
+        return is_invalid_file(error);
     }
     !matches!(error, fjall::Error::Locked)
+}
+
+/// Whether an I/O error comes from wrong or missing contents, rather than from the operating system.
+pub(super) fn is_invalid_file(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::UnexpectedEof
+            | io::ErrorKind::InvalidData
+            | io::ErrorKind::InvalidInput
+            | io::ErrorKind::NotFound
+            | io::ErrorKind::AlreadyExists
+            | io::ErrorKind::Other
+    )
 }

@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use lsm_tree::{InternalValue, Table, table::Writer};
+use lsm_tree::{CompressionType, InternalValue, Table, TableId, table::Writer};
 use tempfile::TempPath;
 
 /// A finished copy of an SSTable, not yet installed in its place. Dropping it deletes its file.
@@ -25,6 +25,14 @@ pub(super) struct Draft {
     pub(super) original: PathBuf,
 }
 
+/// The properties that a copy takes over from its SSTable.
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    pub(super) id: TableId,
+    pub(super) compression: CompressionType,
+    pub(super) is_partitioned: bool,
+}
+
 impl Draft {
     /// Writes `entries`, a sorted subset of the SSTable `table`, to a durable file in the folder
     /// `drafts`. The next start removes any such file that a crash has left there.
@@ -33,22 +41,38 @@ impl Draft {
         table: &Table,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
+        let shape = Shape {
+            id: table.id(),
+            compression: table.metadata.data_block_compression,
+            is_partitioned: table.regions.index.is_some(),
+        };
+        let mut entries = entries.peekable();
+        // An SSTable cannot be empty, so write a tombstone for its first key. That hides nothing: the key has
+        // a newer entry, or is reported as lost.
+        let first = table.metadata.key_range.min().clone();
+        let filler = entries
+            .peek()
+            .is_none()
+            .then(|| Ok(InternalValue::new_tombstone(first, 0)));
+        Self::write_as(drafts, &table.path, shape, entries.chain(filler))
+    }
+
+    /// Like [`write`](Self::write), for an SSTable that is not open. `entries` must not be empty.
+    pub(super) fn write_as(
+        drafts: &Path,
+        original: &Path,
+        shape: Shape,
+        entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+    ) -> lsm_tree::Result<Self> {
         fs::create_dir_all(drafts)?;
         let draft = Self {
-            path: TempPath::try_from_path(drafts.join(table.id().to_string()))?,
-            original: table.path.to_path_buf(),
+            path: TempPath::try_from_path(drafts.join(shape.id.to_string()))?,
+            original: original.to_owned(),
         };
-        let mut writer = Writer::new(draft.path.to_path_buf(), table.id(), 0)?
-            .use_data_block_compression(table.metadata.data_block_compression);
-        if table.regions.index.is_some() {
+        let mut writer = Writer::new(draft.path.to_path_buf(), shape.id, 0)?
+            .use_data_block_compression(shape.compression);
+        if shape.is_partitioned {
             writer = writer.use_partitioned_index().use_partitioned_filter();
-        }
-        let mut entries = entries.peekable();
-        if entries.peek().is_none() {
-            // An SSTable cannot be empty, so write a tombstone for its first key. That hides nothing:
-            // the key has a newer entry, or is reported as damaged.
-            let first = table.metadata.key_range.min().clone();
-            writer.write(InternalValue::new_tombstone(first, 0))?;
         }
         for entry in entries {
             writer.write(entry?)?;

@@ -19,12 +19,14 @@
 )]
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io::{self, BufReader, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
 
 use xxhash_rust::xxh3::Xxh3;
+
+use crate::disk::wal::numbered_files;
 
 const TRAILER: [u8; 4] = *b"FJL\x03";
 const TAG_START: u8 = 1;
@@ -116,19 +118,10 @@ impl Tail {
 
 /// The journals, oldest first.
 fn journals(engine: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut journals = Vec::new();
-    for entry in fs::read_dir(engine)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "jnl")
-            && let Some(id) = path
-                .file_stem()
-                .and_then(|stem| stem.to_str()?.parse::<u64>().ok())
-        {
-            journals.push((id, path));
-        }
-    }
-    journals.sort();
-    Ok(journals.into_iter().map(|(_, path)| path).collect())
+    Ok(numbered_files(engine, "jnl")?
+        .into_iter()
+        .map(|(_, path)| path)
+        .collect())
 }
 
 /// One pass over one journal.

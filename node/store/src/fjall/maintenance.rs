@@ -15,18 +15,23 @@ use std::{
 
 use quorate_core::effect::api::Compaction;
 
-use super::{adapter::Fjall, database, repair::repair, space::Space};
+use super::{
+    adapter::Fjall,
+    database::{self, WORKERS},
+    repair::{is_loss, repair},
+    space::Space,
+};
 use crate::{
     disk::{
         adapter::Adapter as _,
-        maintenance::{MaintenanceQueue, TICK, Threshold},
+        maintenance::{MaintenanceQueue, RepairError, Suspicion, TICK, Threshold},
         writer::SharedWriter,
     },
     options::MIB,
 };
 
-/// The pause after a search for damage that repaired nothing. Such a search reads every SSTable.
-const SEARCH_PAUSE: Duration = Duration::from_secs(30);
+/// The size to which fjall extends a new journal.
+const JOURNAL_FILE_BYTES: usize = 64 << 20;
 /// The minimum pause between two measurements of reclaimable disk space. On a nearly full disk,
 /// `LOW_LOOK_PAUSE` applies instead.
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
@@ -48,7 +53,6 @@ pub(super) fn run(fjall: &Fjall, writer: &SharedWriter) {
         fjall,
         writer,
         queue: &fjall.queue,
-        search_at: now,
         look_at: now + LOW_LOOK_PAUSE,
         calm_until: now + LOOK_PAUSE,
         looks_left: LOOKS,
@@ -62,7 +66,6 @@ struct Maintenance<'a> {
     fjall: &'a Fjall,
     writer: &'a SharedWriter,
     queue: &'a MaintenanceQueue,
-    search_at: Instant,
     /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
     calm_until: Instant,
@@ -74,6 +77,7 @@ struct Maintenance<'a> {
 
 impl Maintenance<'_> {
     fn run(mut self) {
+        let dir = self.writer.lock().directory.path().to_owned();
         let mut seen = None;
         loop {
             // Without writes, flushes and compactions, there is nothing to catch up on before the next look.
@@ -87,16 +91,17 @@ impl Maintenance<'_> {
             self.queue.sleep(TICK);
             let state = self.queue.state();
             let wished = state.wished;
-            let is_awaited = state.is_awaited;
             let is_wished = wished > state.compaction.fulfilled;
             if state.stop {
                 return;
             }
             drop(state);
-            self.repair(is_awaited);
-            if is_awaited {
-                self.queue.change(|state| state.is_awaited = false);
-            } else if is_wished {
+            self.replace_deleted_wal();
+            // An error requests the repair, which has its own outcome.
+            let _ = self.fjall.check_background();
+            self.queue
+                .run_repair(&dir, |suspicion| self.repair(suspicion));
+            if is_wished {
                 self.compact(wished);
             } else if Instant::now() >= self.look_at
                 && let Err(error) = self.check_dead_space()
@@ -111,7 +116,8 @@ impl Maintenance<'_> {
     /// Runs a compaction that fjall has left undone, unless the disk is nearly full or has just failed.
     fn catch_up(&self) -> Result<(), Box<dyn Error>> {
         let free = self.space().free_bytes().unwrap_or(0);
-        let is_safe = free >= self.fjall.options.disk_low_bytes && Instant::now() >= self.search_at;
+        let is_safe =
+            free >= self.fjall.options.disk_low_bytes && self.queue.state().suspicion.is_none();
         if is_safe
             && self.queue.check().is_ok()
             && let Ok((db, keyspace)) = self.fjall.handles()
@@ -121,51 +127,48 @@ impl Maintenance<'_> {
         Ok(())
     }
 
-    /// Finds and repairs a damaged SSTable, if a read or a compaction has failed.
-    fn repair(&mut self, is_awaited: bool) {
-        let is_poisoned = is_awaited && self.fjall.is_poisoned();
-        if !is_awaited && Instant::now() < self.search_at {
-            return;
-        }
-        let suspect = self.queue.state().suspect.take();
-        if suspect.is_none() && !is_poisoned {
-            return;
-        }
-        let error = match repair(self.fjall, self.writer, &suspect.unwrap_or_default()) {
-            // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
-            // same damage. If there is other damage, the next read reports it again.
-            Ok(true) => return self.queue.state().suspect = None,
-            Ok(false) => "no file is corrupt; the log has the engine's error".into(),
-            Err(error) => error,
-        };
-        self.search_at = Instant::now() + SEARCH_PAUSE;
-        if is_poisoned {
-            self.queue.fail("a compaction or a flush", &error);
-        } else {
-            tracing::warn!(%error, "a read of the store has failed, and nothing was repaired");
+    /// Reopens the database if its journal has been deleted. Closing it writes the journal again.
+    fn replace_deleted_wal(&self) {
+        let is_deleted = self.fjall.wal().is_deleted();
+        if is_deleted && self.fjall.has_room(JOURNAL_FILE_BYTES) {
+            // An error fails the store.
+            let _ = self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()));
         }
     }
 
-    /// Runs the compaction that an operator has requested.
-    fn compact(&self, wished: u64) {
-        let failure = loop {
-            let usages = self.space().measure(usize::MAX, 0);
-            let failure = usages
-                .and_then(|usages| self.space().reclaim(usages, REQUESTED_PARTS))
-                .err();
-            // The compaction reads every table, so it may be the first to meet a damaged one.
-            let is_damage = failure
-                .as_ref()
-                .is_some_and(|error| error.is::<lsm_tree::Error>());
-            if !is_damage || !repair(self.fjall, self.writer, &[]).unwrap_or(false) {
-                break failure;
-            }
-        };
-        if self.queue.state().is_urgent() {
-            return;
+    /// Repairs a corrupt SSTable, or else clears the error of a flush or compaction whose cause has passed.
+    fn repair(&self, suspicion: &Suspicion) -> Result<(), RepairError> {
+        if !self.fjall.has_room(0) {
+            return Err(RepairError::NoSpace);
         }
+        if repair(self.fjall, self.writer, &suspicion.key)? {
+            return Ok(());
+        }
+        if !self.fjall.is_poisoned() {
+            tracing::warn!(
+                error = suspicion.error,
+                "a read of the store has failed, but no file is corrupt"
+            );
+            return Ok(());
+        }
+        if self.queue.state().failed_repair.is_none() {
+            let error = "no file is corrupt; the log has the engine's error";
+            return Err(self.queue.fail("a compaction or a flush", &error).into());
+        }
+        Ok(self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()))?)
+    }
+
+    /// Runs the compaction that an operator has requested. It begins again if a repair interrupts it.
+    fn compact(&self, wished: u64) {
+        let usages = self.space().measure(usize::MAX, 0);
+        let failure = usages
+            .and_then(|usages| self.space().reclaim(usages, REQUESTED_PARTS))
+            .err();
         if let Some(error) = &failure {
             self.failed(error.as_ref());
+        }
+        if self.queue.state().is_urgent() {
+            return;
         }
         self.queue.state().compaction = Compaction {
             fulfilled: wished,
@@ -240,12 +243,10 @@ impl Maintenance<'_> {
     }
 
     fn failed(&self, error: &(dyn Error + 'static)) {
-        let mut state = self.queue.state();
-        if error.is::<lsm_tree::Error>() {
-            state.suspect.get_or_insert_default();
+        if error.downcast_ref().is_some_and(is_loss) {
+            self.queue.suspect(&[], error);
         }
-        if !state.is_urgent() {
-            drop(state);
+        if !self.queue.state().is_urgent() {
             tracing::warn!(%error, "the store cannot reclaim disk space");
         }
     }

@@ -1,8 +1,4 @@
 //! Tests of the maintenance thread with real files: it reclaims disk space, and repairs damaged SSTables.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "tests that damage real files, and wait for a thread"
-)]
 
 use std::{
     fs::{self, OpenOptions},
@@ -10,11 +6,11 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     thread,
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
+use lsm_tree::compaction::MoveDown;
 use quorate_core::storage::{
     BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
 };
@@ -23,7 +19,11 @@ use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Bounds, DiskEngine, Durability, Engine as _, Persist, Worker};
+use crate::{
+    Bounds, DiskEngine, Durability, Engine as _, Persist, Worker,
+    conformance::injection::{Block, Level, until},
+    free_bytes,
+};
 
 const KEYS: u64 = 600;
 const VALUE_BYTES: usize = 10_000;
@@ -99,12 +99,30 @@ fn damage(file: &Path, at: &[u8]) {
     file.write_all_at(&[!bytes[at]], at as u64).unwrap();
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_mins(2);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        thread::sleep(Duration::from_millis(20));
+/// Moves the memtable into SSTables at `level`.
+pub(crate) fn flush_to(engine: &DiskEngine, level: Level) {
+    let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
+    keyspace.rotate_memtable_and_wait().unwrap();
+    match level {
+        Level::First => {}
+        Level::Middle => keyspace.tree.compact(Arc::new(MoveDown(0, 3)), 0).unwrap(),
+        Level::Last => keyspace.tree.major_compact(32 << 10, u64::MAX).unwrap(),
     }
+}
+
+/// Returns an offset within the first index or filter block of an SSTable.
+pub(crate) fn offset_in(table: &Path, block: Block) -> usize {
+    let sections = sfa::Reader::new(table).unwrap();
+    let names: &[&[u8]] = if block == Block::Index {
+        &[b"index", b"tli"]
+    } else {
+        &[b"filter"]
+    };
+    let section = names
+        .iter()
+        .find_map(|name| sections.toc().section(name))
+        .unwrap();
+    usize::try_from(section.pos()).unwrap() + 40
 }
 
 fn get(engine: &DiskEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
@@ -235,8 +253,7 @@ fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
 #[test]
 fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
     let (dir, engine, _) = filled(options());
-    engine.writer.lock().options.disk_reserve_bytes =
-        fs4::available_space(dir.path()).unwrap() / 2 * 3;
+    engine.writer.lock().options.disk_reserve_bytes = free_bytes(dir.path()).unwrap() / 2 * 3;
     let tombstone = Bytes::from_static(b"tombstone");
     let writes = [
         put(KEYS, tombstone.clone()),
@@ -255,41 +272,6 @@ fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
     assert!(is_written.eq([false, true, true]), "{done:?}");
     let stored = [KEYS, 0, 1].map(|number| get(worker.engine(), number));
     assert_eq!(stored, [Ok(None), Ok(Some(tombstone)), Ok(None)]);
-}
-
-#[test]
-fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
-    let (dir, mut engine, _) = filled(options());
-    let mut writes = versions(0..KEYS + 100, 2);
-    writes.push(delete(300));
-    let table = table_of(&mut engine, &writes);
-    // Damage two blocks. The first holds a tombstone and a value, which both hide older values. The
-    // second holds a key that has no older value.
-    for number in [301, 650] {
-        damage(&table, &value(number, 2)[..32]);
-    }
-    assert!(get(&engine, 301).is_err());
-    until("the file is replaced", || {
-        dir.path().join("engine.damaged-1").exists()
-    });
-    engine.flush().unwrap();
-    for _ in 0..2 {
-        for number in 0..KEYS + 100 {
-            let read = get(&engine, number);
-            match number {
-                300 | 301 => assert_eq!(read, Ok(Some(Bytes::new())), "a damaged record"),
-                650 => assert!(read.is_err(), "it is not absent"),
-                _ => assert!(read == Ok(Some(value(number, 2))), "{number}"),
-            }
-        }
-        let page = engine.scan(Table::Objects, &Bounds::everything()).unwrap();
-        assert_eq!((page.items.len(), page.more), (699, false));
-        engine = reopened(&dir, engine);
-    }
-    let closes: Vec<Write> = engine.reader.gaps().iter().map(|gap| gap.close()).collect();
-    assert_eq!(closes.len(), 2);
-    engine.commit(&closes, Persist::Now).unwrap();
-    assert_eq!(get(&engine, 650), Ok(None));
 }
 
 #[test]
@@ -362,35 +344,6 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
             get(&engine, number) == Ok(Some(value(number, version))),
             "{number}"
         );
-    }
-}
-
-#[test]
-fn the_nodes_own_state_is_repaired_from_memory_or_reported_as_lost() {
-    for is_running in [true, false] {
-        let (dir, mut engine, _) = filled(options());
-        let name = Bytes::from_static(b"state");
-        let state = value(KEYS, 9);
-        let mut writes = versions(0..10, 2);
-        writes.push(Write::Put {
-            table: Table::Meta,
-            key: name.clone(),
-            value: state.clone(),
-        });
-        let table = table_of(&mut engine, &writes);
-        damage(&table, &state[..32]);
-        if is_running {
-            until("it is read again", || {
-                engine.get(Table::Meta, &name) == Ok(Some(state.clone()))
-            });
-        }
-        drop(engine);
-        let (engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
-        assert_eq!(
-            (opened.amnesia.is_none(), opened.refused),
-            (is_running, None)
-        );
-        assert!(get(&engine, 9) == Ok(Some(value(9, 2))));
     }
 }
 

@@ -1,105 +1,96 @@
-//! Replaces a damaged SSTable by a copy of everything in it that can still be read.
+//! Replaces a corrupt SSTable by a copy of everything in it that is readable.
 //!
-//! The keys of a damaged block are unknown; they lie between the entries before and after it. Before
-//! the block is dropped, one commit makes sure that its loss is never read as an older state:
-//!
-//! | lost | the commit |
-//! |---|---|
-//! | objects | notes a gap, and overwrites older records in it with an empty, and so damaged, one |
-//! | hints | overwrites older hints likewise; a damaged hint counts as lost |
-//! | the node's own state | writes it again from memory. At a start there is no copy: that is amnesia |
-//! | sums of Merkle trees | deletes their seal |
-//! | entries of indexes | notes the smallest gap; after any gap, the node builds its indexes again |
-//!
-//! The damaged file stays in the data directory, under another name.
+//! One commit records the [loss] before the copy is installed. After a crash in between, the corrupt block is
+//! found and repaired again.
 
-use std::{collections::BTreeSet, error::Error, fs, ops::RangeInclusive, thread, time::Duration};
+use std::{collections::BTreeMap, mem, path::Path};
 
 use bytes::Bytes;
-use fjall::{AbstractTree as _, Keyspace, Slice};
-use lsm_tree::{SeqNo, Table as File, table::filter::standard_bloom::Builder};
-use quorate_core::storage::{
-    DATA_LOSS_KEY, SEAL_KEY, Table, Write, gap::Gap, quarantine::QUARANTINE_PREFIX,
-};
+use fjall::{AbstractTree as _, Keyspace};
+use lsm_tree::{InternalValue, SeqNo, Table as File, table::filter::standard_bloom::Builder};
+use quorate_core::{model::key::successor, storage::Write};
 
 use super::{
     adapter::Fjall,
-    database::{WORKERS, is_damage},
+    database::{WORKERS, is_invalid_file},
     draft::Draft,
 };
 use crate::{
     disk::{
-        layout::{self, engine_key, store_key},
+        adapter::Adapter as _,
+        layout::KeyRange,
+        loss,
+        maintenance::RepairError,
+        sectors::{has_bad_sector, is_eio},
         writer::{SharedWriter, Writer},
     },
     engine::Persist,
 };
 
-/// The error number of a sector that the disk cannot read.
-const EIO: i32 = 5;
-/// For how many seconds the disk must fail to read a file before its bad sectors count as lost.
-const BAD_SECTOR_SECONDS: u32 = 20;
-
-/// A range of fjall keys whose entries in a damaged SSTable may be lost.
-type Lost = RangeInclusive<Slice>;
-
-/// Looks for a damaged SSTable, first among those that cover the key `suspect`, and repairs it. Returns
-/// false if none is damaged.
+/// Looks for a corrupt SSTable, first among those that cover the key `suspect`, and repairs it. Returns
+/// false if none is corrupt.
 pub(super) fn repair(
     fjall: &Fjall,
     writer: &SharedWriter,
     suspect: &[u8],
-) -> Result<bool, Box<dyn Error>> {
+) -> Result<bool, RepairError> {
     let drafts = writer.lock().directory.drafts();
-    let (db, keyspace) = fjall.handles()?;
-    // Check newer SSTables first, because compactions read them most often.
-    let mut files: Vec<File> = keyspace
-        .tree
-        .current_version()
-        .iter_tables()
-        .cloned()
-        .collect();
-    files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
-    let Some(file) = files
-        .into_iter()
-        .find(|file| check(file, suspect).is_err_and(|error| loss(error).is_ok()))
-    else {
+    let dir = writer.lock().directory.path().to_owned();
+    let Some(file) = find_corrupt_table(fjall, &dir, suspect)? else {
         return Ok(false);
     };
-    // A disk that is briefly detached fails in the same way as a bad sector, so wait and see.
-    for _ in 0..BAD_SECTOR_SECONDS {
-        match check(&file, suspect) {
-            Err(error) if !is_bad_sector(&error) => break,
-            Err(_) if !fjall.queue.state().stop => thread::sleep(Duration::from_secs(1)),
-            Err(_) | Ok(()) => return Ok(false),
-        }
-    }
-    let (draft, lost) = salvage(&drafts, &file)?;
-    drop((file, keyspace, db));
+    let (draft, lost) = copy_readable(&drafts, &file)?;
+    drop(file);
 
     let mut writer = writer.lock();
-    // Reopen without compaction threads: a compaction could hit the damage, and fjall would then refuse
-    // the commit below.
+    if !fjall.has_room(0) {
+        return Err(RepairError::NoSpace);
+    }
+    // Reopen without compaction threads: a compaction could hit the corrupt block, and fjall would then
+    // reject the commit.
     fjall.reopen(&writer, 0, || Ok(()))?;
-    let keyspace = fjall.handles()?.1;
-    let commit = lost
-        .iter()
-        .flat_map(|lost| make_up_for(&writer, &keyspace, lost))
-        .collect::<Vec<_>>();
-    drop(keyspace);
-    writer.commit(&commit, Persist::Now)?;
-    let kept = writer.directory.unused("engine.damaged-");
     let original = draft.original.clone();
-    let kept = fs::hard_link(&original, &kept).ok().map(|()| kept);
-    fjall.reopen(&writer, WORKERS, || draft.install())?;
-    tracing::error!(
-        file = %original.display(),
-        lost_ranges = lost.len(),
-        ?kept,
-        "a store file was corrupt and has been replaced by its readable parts; the node will \
-         rebuild the rest from the other replicas. The disk may be failing"
-    );
+    let kept = commit_loss(fjall, &mut writer, &original, &lost)
+        .and_then(|()| Ok(writer.directory.keep_corrupt_table(&original)?));
+    fjall.reopen(&writer, WORKERS, || {
+        if kept.is_ok() {
+            draft.install()
+        } else {
+            Ok(())
+        }
+    })?;
+    loss::log_repair(&original, &kept?, lost.len());
+    writer.save_meta()?;
     Ok(true)
+}
+
+fn find_corrupt_table(
+    fjall: &Fjall,
+    dir: &Path,
+    suspect: &[u8],
+) -> Result<Option<File>, RepairError> {
+    let version = fjall.handles()?.1.tree.current_version();
+    // The sort is stable, so newer SSTables come first. Compactions read them most often.
+    let mut files: Vec<&File> = version.iter_tables().collect();
+    files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
+    for file in files {
+        fjall.queue.check_running()?;
+        if let Err(error) = check(file, suspect) {
+            confirm_loss(dir, file, error)?;
+            return Ok(Some(file.clone()));
+        }
+    }
+    Ok(None)
+}
+
+/// Passes on the error of a read of `file`, unless bytes are lost for good. `dir` is the data directory.
+fn confirm_loss(dir: &Path, file: &File, error: lsm_tree::Error) -> Result<(), RepairError> {
+    let may_pass = matches!(&error, lsm_tree::Error::Io(error) if is_eio(error));
+    if is_loss(&error) && (!may_pass || has_bad_sector(dir, &file.path)?) {
+        Ok(())
+    } else {
+        Err(error.into())
+    }
 }
 
 /// Reads every part of an SSTable, and returns the first error.
@@ -113,155 +104,129 @@ fn check(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     get(suspect)
 }
 
-fn is_bad_sector(error: &lsm_tree::Error) -> bool {
-    matches!(error, lsm_tree::Error::Io(io) if io.raw_os_error() == Some(EIO))
+/// Returns whether the error means corrupt contents, or possibly a bad sector.
+pub(super) fn is_loss(error: &lsm_tree::Error) -> bool {
+    !matches!(error, lsm_tree::Error::Io(error) if !is_eio(error) && !is_invalid_file(error))
 }
 
-/// Returns `Ok` if the error means that bytes are lost for good, and `Err` if another attempt may
-/// succeed.
-fn loss(error: lsm_tree::Error) -> fjall::Result<()> {
-    let is_bad_sector = is_bad_sector(&error);
-    let error = fjall::Error::Storage(error);
-    if is_bad_sector || is_damage(&error) {
-        Ok(())
-    } else {
-        Err(error)
-    }
-}
-
-/// Copies the readable entries of a damaged SSTable. Returns the copy, and the unreadable key ranges.
-fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), Box<dyn Error>> {
-    // If only the index or the filter is damaged, nothing is lost.
-    if let Ok(draft) = file
+/// Copies the readable entries of a corrupt SSTable. Returns the copy, and the unreadable key ranges.
+fn copy_readable(drafts: &Path, file: &File) -> Result<(Draft, Vec<KeyRange>), RepairError> {
+    // If only the index or the filter is corrupt, nothing is lost.
+    match file
         .scan()
         .and_then(|entries| Draft::write(drafts, file, entries))
     {
-        return Ok((draft, Vec::new()));
+        Ok(draft) => return Ok((draft, Vec::new())),
+        Err(error) if is_loss(&error) => {}
+        Err(error) => return Err(error.into()),
     }
-    let keys = &file.metadata.key_range;
-    let blocks = file.metadata.data_block_count;
-    if blocks > 1
-        && (0..blocks)
-            .zip(file.iter())
-            .all(|(_, entry)| entry.is_err_and(|error| is_bad_sector(&error)))
-    {
-        return Err("no block of a store file can be read; the disk must be replaced".into());
-    }
-    let mut lost = Vec::new();
-    let mut previous = keys.min().clone();
-    let mut errors = 0;
-    let mut is_lost = false;
-    let mut failure = None;
-    // fjall's iterator continues after a damaged data block, but repeats the error for a damaged index
-    // for ever. So stop after more errors than the SSTable has blocks.
-    let entries = file.iter().map_while(|entry| match entry.map_err(loss) {
-        Ok(entry) => {
-            let key = entry.key.user_key.clone();
-            if std::mem::take(&mut is_lost) {
-                lost.push(previous.clone()..=key.clone());
-            }
-            previous = key;
-            Some(Some(Ok(entry)))
-        }
-        Err(Ok(())) => {
-            is_lost = true;
-            errors += 1;
-            (errors <= blocks).then_some(None)
-        }
-        Err(Err(error)) => {
-            failure = Some(error);
-            None
-        }
-    });
-    let draft = Draft::write(drafts, file, entries.flatten())?;
-    if let Some(error) = failure {
-        return Err(error.into());
-    }
-    if is_lost {
-        lost.push(previous..=keys.max().clone());
+    let (mut lost, mut lost_again) = (Vec::new(), Vec::new());
+    let draft = Draft::write(drafts, file, readable_entries(file, &mut lost))?;
+    readable_entries(file, &mut lost_again).try_for_each(|entry| entry.map(drop))?;
+    if lost != lost_again {
+        return Err(RepairError::Io(
+            "blocks of an SSTable fail intermittently".to_owned(),
+        ));
     }
     Ok((draft, lost))
 }
 
-/// Returns the writes that record the loss of the key range `lost`. They must be durable before the
-/// damaged SSTable is replaced.
-fn make_up_for(writer: &Writer, keyspace: &Keyspace, lost: &Lost) -> Vec<Write> {
-    let put = |table, key: &[u8], value| Write::Put {
-        table,
-        key: Bytes::copy_from_slice(key),
-        value,
-    };
-    let delete = |table, key: &[u8]| Write::Delete {
-        table,
-        key: Bytes::copy_from_slice(key),
-    };
-    let open = |gap: Gap| {
-        gap.distinct_from(&writer.earlier_gaps)
-            .into_iter()
-            .map(Gap::open)
-    };
-    let first = lost.start();
-    let end = lost.end();
-    let meets = |table: Table| first[0] <= table as u8 && table as u8 <= end[0];
-    let mut batch = Vec::new();
-    for key in hidden(keyspace, lost) {
-        let table = Table::ALL.into_iter().find(|table| *table as u8 == key[0]);
-        match table {
-            Some(table) if table.holds_records() => {
-                batch.push(put(table, store_key(&key), Bytes::new()));
+/// Iterates over an SSTable, skips its unreadable blocks, and adds their key ranges to `lost`.
+fn readable_entries(
+    file: &File,
+    lost: &mut Vec<KeyRange>,
+) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
+    let keys = &file.metadata.key_range;
+    let mut previous = keys.min().clone();
+    let mut is_in_loss = false;
+    file.iter()
+        .take(steps_max(file))
+        .filter(move |entry| match entry {
+            Ok(entry) => {
+                previous = entry.key.user_key.clone();
+                // The lost block may have had a newer version of this key.
+                if mem::take(&mut is_in_loss)
+                    && let Some(range) = lost.last_mut()
+                {
+                    range.end = successor(&previous).into();
+                }
+                true
             }
-            Some(Table::Meta) if writer.meta.is_some() => {
-                batch.push(delete(Table::Meta, store_key(&key)));
+            Err(error) => {
+                if !mem::replace(&mut is_in_loss, true) {
+                    lost.push(previous.to_vec()..successor(keys.max()).into());
+                }
+                !is_loss(error)
             }
-            Some(_) | None => {}
-        }
-    }
-    for table in [Table::Objects, Table::Pieces]
-        .into_iter()
-        .filter(|table| meets(*table))
-    {
-        let buckets = writer.reader.buckets().list();
-        let gaps = layout::gaps(table, &first[..]..=&end[..], buckets.as_deref());
-        batch.extend(gaps.into_iter().flat_map(open));
-    }
-    let quarantine = engine_key(Table::Meta, QUARANTINE_PREFIX);
-    if meets(Table::Meta) && !(first.starts_with(&quarantine) && end.starts_with(&quarantine)) {
-        if let Some(meta) = &writer.meta {
-            batch.extend(
-                meta.iter()
-                    .map(|(key, value)| put(Table::Meta, key, value.clone())),
-            );
-        } else {
-            let reason = Bytes::from_static(b"a block with its own state is damaged");
-            batch.push(put(Table::Meta, DATA_LOSS_KEY, reason));
-        }
-    }
-    // Any gap invalidates the derived tables. The Merkle sums need none: they are whole in memory.
-    let needs_gap = |table: Table| table.is_derived() && table != Table::Trees && meets(table);
-    if Table::ALL.into_iter().any(needs_gap) {
-        batch.extend(open(Gap::new(0, 0)));
-    }
-    if meets(Table::Trees) {
-        batch.push(delete(Table::Trees, SEAL_KEY));
-    }
-    batch
+        })
 }
 
-/// Returns the keys in the range that have a value in an older table. The damaged block may have
-/// replaced or deleted these values.
-fn hidden(keyspace: &Keyspace, lost: &Lost) -> BTreeSet<Slice> {
-    let mut keys = BTreeSet::new();
-    for file in keyspace.tree.current_version().iter_tables() {
-        let steps = file.metadata.item_count + file.metadata.data_block_count;
-        let entries = file
-            .range(lost.clone())
-            .zip(0..steps)
-            .filter_map(|(entry, _)| entry.ok());
-        let values = entries.filter(|entry| !entry.is_tombstone());
-        let older = values.map(|entry| entry.key.user_key);
-        // A read fails only if it reaches the damaged block: no newer SSTable has the key, and the
-        // damaged SSTable's Bloom filter contains it.
-        keys.extend(older.filter(|key| keyspace.get(key).is_err()));
+/// fjall's iterator continues after a corrupt data block, but repeats the error of a corrupt index for ever.
+fn steps_max(file: &File) -> usize {
+    usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
+}
+
+fn commit_loss(
+    fjall: &Fjall,
+    writer: &mut Writer,
+    corrupt: &Path,
+    lost: &[KeyRange],
+) -> Result<(), RepairError> {
+    let (keyspace, view) = (fjall.handles()?.1, fjall.view());
+    let mut writes = Vec::new();
+    for range in lost {
+        for entry in possibly_superseded(&keyspace, writer.directory.path(), corrupt, range)? {
+            let value = Bytes::copy_from_slice(&entry.value);
+            writes.extend(loss::withdraw(&*view, &entry.key.user_key, &value));
+        }
     }
-    keys
+    writes.extend(loss::record(writer, &*view, lost)?);
+    drop(view);
+    if !fjall.has_room(writes.iter().map(Write::bytes).sum()) {
+        return Err(RepairError::NoSpace);
+    }
+    Ok(writer.commit(&writes, Persist::Now)?)
+}
+
+/// Returns the values in older SSTables that a block of the file `corrupt` may have overwritten or deleted.
+fn possibly_superseded(
+    keyspace: &Keyspace,
+    dir: &Path,
+    corrupt: &Path,
+    lost: &KeyRange,
+) -> Result<Vec<InternalValue>, RepairError> {
+    let mut newest = BTreeMap::new();
+    // Newer SSTables and newer versions come first.
+    for file in keyspace.tree.current_version().iter_tables() {
+        let range = fjall::Slice::from(&lost.start[..])..lost.end[..].into();
+        let mut failure = None;
+        let listed = file.range(range).take(steps_max(file));
+        let mut entries: Vec<_> = listed
+            .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
+            .collect();
+        if let Some(error) = failure.filter(|_| *file.path != corrupt) {
+            confirm_loss(dir, file, error)?;
+            // If only its index is corrupt, this file will keep all its entries.
+            let scanned = file.scan().into_iter().flatten().map_while(Result::ok);
+            entries.extend(scanned.filter(|entry| lost.contains(&entry.key.user_key.to_vec())));
+        }
+        for entry in entries {
+            // A lookup avoids the corrupt block if a newer SSTable has the key, or if the Bloom filter shows
+            // that the block lacks it.
+            if !entry.is_tombstone() && keyspace.get(&entry.key.user_key).is_err() {
+                newest.entry(entry.key.user_key.clone()).or_insert(entry);
+            }
+        }
+    }
+    Ok(newest.into_values().collect())
+}
+
+impl From<lsm_tree::Error> for RepairError {
+    fn from(error: lsm_tree::Error) -> Self {
+        if let lsm_tree::Error::Io(error) = error {
+            error.into()
+        } else {
+            Self::Io(error.to_string())
+        }
+    }
 }

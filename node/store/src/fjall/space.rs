@@ -25,6 +25,7 @@ use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
 use super::{adapter::Fjall, database::WORKERS, draft::Draft};
 use crate::{
+    directory::free_bytes,
     disk::{maintenance::TICK, writer::SharedWriter},
     options::MIB,
 };
@@ -60,7 +61,7 @@ pub(super) struct Space<'a> {
 
 impl Space<'_> {
     pub(super) fn free_bytes(&self) -> SpaceResult<u64> {
-        Ok(fs4::available_space(self.writer.lock().directory.path())?)
+        Ok(free_bytes(self.writer.lock().directory.path())?)
     }
 
     /// Estimates the reclaimable space in an evenly spread sample of at most `tables_max` SSTables. Each

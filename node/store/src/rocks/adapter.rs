@@ -1,9 +1,8 @@
 //! Reads and writes RocksDB's database, and turns its errors and write stalls into those of the store.
 
 use std::{
-    iter, mem,
-    ops::Range,
-    path::{Path, PathBuf},
+    mem,
+    path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering},
@@ -12,120 +11,161 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::{
-    fault::{self, Fault},
+    database::{COUNTER_KEY, Database},
+    fault::Fault,
     garbage::Garbage,
-    settings,
 };
 use crate::{
     directory::Directory,
     disk::{
-        adapter::{Adapter, Batch, Entries, ReadError, View, read_number},
+        adapter::{Adapter, Batch, ReadError, View, read_number},
         layout::SEQUENCE_KEY,
         maintenance::{Halt, MaintenanceQueue},
         statistics::{Stalls, Statistics},
-        writer::SharedWriter,
+        wal::WalWatch,
     },
     engine::{CommitError, Persist},
     options::{DiskOptions, MIB},
 };
 
-/// Each batch adds to this key with a merge operand. The sum equals the last commit number unless a batch is
-/// missing.
-const COUNTER_KEY: [u8; 2] = [0, 0];
 /// How often the writer checks whether a write stop has ended.
 const STOP_POLL: Duration = Duration::from_millis(2);
-/// How long the disk must fail a read before the store fails.
-pub(super) const BAD_SECTOR_WAIT: Duration = Duration::from_secs(20);
 
-/// An open RocksDB database.
+/// The RocksDB database of a store, which the maintenance thread may close and reopen.
 pub(super) struct Rocks {
-    /// `None` while the database is being reopened after a full disk.
-    db: RwLock<Option<Arc<DB>>>,
+    database: RwLock<Database>,
     /// The value of [`COUNTER_KEY`].
     counted: AtomicU64,
     garbage: Mutex<Garbage>,
+    wal: Mutex<WalWatch>,
     /// The data directory.
     pub(super) dir: PathBuf,
+    pub(super) engine: PathBuf,
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
-    stalls: Stalls,
-    is_corrupt: bool,
-}
-
-/// One read in progress.
-struct Read(Option<Arc<DB>>);
-
-/// Returns the database, with the values of [`SEQUENCE_KEY`] and [`COUNTER_KEY`].
-fn open_database(
-    path: &Path,
-    options: DiskOptions,
-    is_corrupt: bool,
-) -> Result<(Read, [u64; 2]), ReadError> {
-    let mut settings = settings::derive(options)?;
-    // A compaction that met the corrupt block would stop all writes.
-    settings.set_disable_auto_compactions(is_corrupt);
-    let read = Read(Some(Arc::new(DB::open(&settings, path)?)));
-    let numbers = [
-        read_number(&read, &SEQUENCE_KEY)?,
-        read_number(&read, &COUNTER_KEY)?,
-    ];
-    Ok((read, numbers))
+    pub(super) stalls: Stalls,
 }
 
 impl Rocks {
-    /// Opens the database. Also returns the number of its last commit, and how many commits it holds.
-    pub(super) fn open(
-        directory: &Directory,
-        options: DiskOptions,
-        is_corrupt: bool,
-    ) -> Result<(Self, [u64; 2]), ReadError> {
-        let (read, [sequence, counted]) = open_database(&directory.engine(), options, is_corrupt)?;
-        let rocks = Self {
-            db: RwLock::new(read.0),
-            counted: counted.into(),
-            garbage: Mutex::default(),
+    /// Returns the adapter of a closed database, whose last commit has the number `sequence`.
+    pub(super) fn new(directory: &Directory, options: DiskOptions, sequence: u64) -> Self {
+        let engine = directory.engine();
+        Self {
+            database: RwLock::default(),
+            counted: sequence.into(),
+            garbage: Garbage::load(&engine).into(),
+            wal: WalWatch::new(engine.clone(), "log").into(),
             dir: directory.path().to_owned(),
+            engine,
             options,
             queue: MaintenanceQueue::default(),
             stalls: Stalls::default(),
-            is_corrupt,
-        };
-        Ok((rocks, [sequence, counted]))
-    }
-
-    pub(super) fn db(&self) -> Result<Arc<DB>, Halt> {
-        let db = self.db.read().unwrap_or_else(PoisonError::into_inner);
-        db.clone().ok_or(Halt::Error(CommitError::Full))
-    }
-
-    /// Clears an `ENOSPC` from which RocksDB has not recovered. Reads wait meanwhile. If the disk is full
-    /// again, the database stays closed until the next call.
-    pub(super) fn reopen(&self, writer: &SharedWriter) {
-        let writer = writer.lock();
-        if self.queue.state().stop {
-            return;
         }
-        let slot = || self.db.write().unwrap_or_else(PoisonError::into_inner);
-        let mut old = slot().take();
-        while let Some(Err(in_use)) = old.map(Arc::try_unwrap) {
-            old = Some(in_use);
+    }
+
+    /// Returns the number of the last commit that the database holds.
+    pub(super) fn sequence(&self) -> u64 {
+        self.counted.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn database(&self) -> Database {
+        self.database
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    fn replace_database(&self, new: Database) -> Database {
+        mem::replace(
+            &mut self
+                .database
+                .write()
+                .unwrap_or_else(PoisonError::into_inner),
+            new,
+        )
+    }
+
+    /// Returns the database if it is writable.
+    pub(super) fn db(&self) -> Result<Arc<DB>, Halt> {
+        match self.database() {
+            Database::Writable(db) => Ok(db),
+            _ if self.queue.state().suspicion.is_some() => Err(Halt::Poisoned),
+            Database::ReadOnly(_) | Database::Closed => Err(Halt::Error(CommitError::Full)),
+        }
+    }
+
+    /// Closes the database once the running reads have ended. Further reads wait until it is reopened.
+    pub(super) fn close_database(&self) {
+        self.replace_deleted_wal();
+        let old = self.replace_database(Database::Closed);
+        while old.db().is_ok_and(|db| Arc::strong_count(db) > 1) {
             thread::sleep(STOP_POLL);
         }
-        match open_database(&writer.directory.engine(), self.options, self.is_corrupt) {
-            Ok((read, numbers)) if numbers == [writer.sequence; 2] => {
-                *slot() = read.0;
-                tracing::info!("reopened the store, because the disk has room again");
+    }
+
+    pub(super) fn reopen_read_only(&self) -> Result<(), ReadError> {
+        self.close_database();
+        let database = Database::open_read_only(&self.engine, self.options)?;
+        if read_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence()) {
+            return Err(self.fail_on_lost_commits());
+        }
+        self.replace_database(database);
+        Ok(())
+    }
+
+    /// Opens the database for writing, which clears a background error. If that fails, opens it read-only.
+    /// The caller must keep commits out.
+    pub(super) fn reopen(&self) -> Result<(), ReadError> {
+        self.queue
+            .check_running()
+            .map_err(|error| ReadError::Io(error.to_string()))?;
+        self.close_database();
+        let opened = Database::open(&self.engine, self.options).and_then(|database| {
+            for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
+                if read_number(&database, key)? != self.sequence() {
+                    return Err(self.fail_on_lost_commits());
+                }
             }
-            // The next start reports the loss.
-            Ok(_) => drop(
-                self.queue
-                    .fail("reopening", &"the WAL does not end at the last commit"),
-            ),
-            Err(error) => drop(self.halt("reopening", &error.to_string())),
+            self.replace_database(database);
+            Ok(())
+        });
+        if opened.is_err() && self.queue.check().is_ok() {
+            // The first error is the more informative one.
+            let _ = self.reopen_read_only();
+        }
+        // This begins to follow the new WAL.
+        self.replace_deleted_wal();
+        opened
+    }
+
+    /// Fails the store, so that the next start reports the loss.
+    fn fail_on_lost_commits(&self) -> ReadError {
+        let failure = self
+            .queue
+            .fail("reopening", &"the WAL does not end at the last commit");
+        ReadError::Io(failure.to_string())
+    }
+
+    /// If the WAL has been deleted, flushes the memtable, which starts a new one.
+    pub(super) fn replace_deleted_wal(&self) {
+        let mut wal = self.wal.lock().unwrap_or_else(PoisonError::into_inner);
+        if !wal.is_deleted() {
+            return;
+        }
+        // An empty memtable would not be flushed.
+        let flush = |db: Arc<DB>| {
+            db.merge(COUNTER_KEY, [0; 8])
+                .and_then(|()| db.flush())
+                .is_ok()
+        };
+        // A database that cannot flush accepts no commits either, so a copy of its WAL stays complete.
+        if !self.db().is_ok_and(flush)
+            && let Err(error) = wal.restore()
+        {
+            tracing::error!(%error, "cannot save the deleted write-ahead log; do not stop this node");
         }
     }
 
@@ -168,20 +208,18 @@ impl Rocks {
         }
     }
 
-    /// Fails the store for good, unless the disk is merely full.
-    fn halt(&self, what: &str, error: &str) -> Halt {
+    /// Fails the store for good, unless the disk is merely full or a repair can help.
+    pub(super) fn halt(&self, what: &str, error: &str) -> Halt {
         match Fault::of(error) {
             Fault::NoSpace => Halt::Error(CommitError::Full),
             Fault::Other => self.queue.fail(what, &error),
-            Fault::Corrupt | Fault::BadSector => {
-                fault::report(&self.dir, error);
-                self.queue.fail(what, &error)
-            }
+            Fault::Corrupt | Fault::BadSector => self.queue.suspect(&[], error),
         }
     }
 
     fn property(&self, name: &str) -> Option<String> {
-        self.db()
+        self.database()
+            .db()
             .ok()?
             .property_value(&format!("rocksdb.{name}"))
             .ok()?
@@ -217,24 +255,16 @@ impl Rocks {
 
 impl Adapter for Rocks {
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(Read(self.db().ok()))
+        Box::new(self.database())
     }
 
-    fn report_failed_read(&self, _: &[u8], error: &ReadError, retried: Duration) {
-        let error = error.to_string();
-        let fault = Fault::of(&error);
-        if (fault == Fault::Corrupt && !self.is_corrupt)
-            || (fault == Fault::BadSector && retried >= BAD_SECTOR_WAIT)
-        {
-            self.halt("a read", &error);
-        }
+    fn needs_repair(&self, error: &ReadError) -> bool {
+        Fault::of(&error.to_string()).needs_repair()
     }
 
     fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {
         // The step is one, except in the commit that records a loss.
-        let step = batch
-            .sequence
-            .wrapping_sub(self.counted.load(Ordering::Relaxed));
+        let step = batch.sequence.wrapping_sub(self.sequence());
         let sizes = batch
             .changes
             .iter()
@@ -261,10 +291,6 @@ impl Adapter for Rocks {
     fn sync(&self) -> Result<(), Halt> {
         // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
         self.submit(WriteBatch::new, Persist::Now)
-    }
-
-    fn is_corrupt(&self) -> bool {
-        self.is_corrupt
     }
 
     fn compaction_room(&self) -> u64 {
@@ -299,55 +325,9 @@ impl Adapter for Rocks {
     }
 
     fn close(&self) {
+        self.replace_deleted_wal();
         if let Ok(db) = self.db() {
             db.cancel_all_background_work(true);
         }
-    }
-}
-
-impl Read {
-    fn db(&self) -> Result<&DB, ReadError> {
-        let closed = || ReadError::Io("the store is reopening after a full disk".to_owned());
-        self.0.as_deref().ok_or_else(closed)
-    }
-}
-
-impl View for Read {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        Ok(self
-            .db()?
-            .get_pinned(key)?
-            .as_deref()
-            .map(Bytes::copy_from_slice))
-    }
-
-    fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_> {
-        if range.is_empty() {
-            return Box::new(iter::empty());
-        }
-        let mut options = ReadOptions::default();
-        options.set_iterate_range(range);
-        let mut cursor = match self.db() {
-            Ok(db) => db.raw_iterator_opt(options),
-            Err(error) => return Box::new(iter::once(Err(error))),
-        };
-        let mut is_first = true;
-        Box::new(iter::from_fn(move || {
-            match (mem::take(&mut is_first), reverse) {
-                (true, false) => cursor.seek_to_first(),
-                (true, true) => cursor.seek_to_last(),
-                (false, false) => cursor.next(),
-                (false, true) => cursor.prev(),
-            }
-            // An error looks like the end of the range, except for the status.
-            if let Err(error) = cursor.status() {
-                return Some(Err(error.into()));
-            }
-            let (key, value) = cursor.item()?;
-            Some(Ok((
-                Bytes::copy_from_slice(key),
-                Bytes::copy_from_slice(value),
-            )))
-        }))
     }
 }

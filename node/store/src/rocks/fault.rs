@@ -1,38 +1,13 @@
-//! Classifies RocksDB's errors, and passes a finding of corruption on to the next start.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+//! Classifies RocksDB's errors.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    os::unix::fs::FileExt as _,
-    path::Path,
-    thread,
-    time::Duration,
-};
-
-use quorate_core::model::key::successor;
-use rocksdb::{DB, ReadOptions};
-
-use super::settings;
-use crate::{
-    directory::{Directory, corruption_report},
-    disk::adapter::ReadError,
-    options::DiskOptions,
-};
-
-/// How often a sector must fail again to count as bad, and the pause before each attempt.
-const SECTOR_ATTEMPTS: usize = 5;
-const SECTOR_PAUSE: Duration = Duration::from_secs(1);
+use crate::disk::adapter::ReadError;
 
 /// What an error means for the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// A file has wrong contents, or is missing.
     Corrupt,
-    /// The disk has failed an access to an SSTable. A detached disk looks the same.
+    /// The disk has failed a read of an SSTable. A detached disk looks the same.
     BadSector,
     /// The disk is full, and the batch is not in the WAL.
     NoSpace,
@@ -53,16 +28,30 @@ impl Fault {
         }
         // After a failed sync of the WAL or its directory, the batch may be on disk.
         let is_wal_sync = has("sync: ") && !has(".sst: ") && !has("/MANIFEST-");
-        if has("No space left on device") && !is_wal_sync {
+        let names_table = table_in(message).is_some();
+        // A file also cannot be created if its directory is gone, which says nothing about its contents.
+        let is_missing = has("No such file or directory") && !has("for appending");
+        // glibc says "Disk quota exceeded", and musl "Quota exceeded".
+        if (has("No space left on device") || has("uota exceeded")) && !is_wal_sync {
             Self::NoSpace
-        } else if has("No such file or directory") {
+        } else if is_missing && (names_table || has("/MANIFEST-")) {
             Self::Corrupt
-        } else if is_eio(message) && table_in(message).is_some() {
+        } else if is_eio(message) && names_table && has("While pread") {
             Self::BadSector
         } else {
             Self::Other
         }
     }
+
+    pub(super) const fn needs_repair(self) -> bool {
+        matches!(self, Self::Corrupt | Self::BadSector)
+    }
+}
+
+/// Returns whether the error blames one SSTable, so that the rest of the database may be intact.
+pub(super) fn is_repairable(error: &ReadError) -> bool {
+    let message = error.to_string();
+    Fault::of(&message).needs_repair() && table_in(&message).is_some()
 }
 
 impl From<rocksdb::Error> for ReadError {
@@ -80,27 +69,17 @@ fn is_eio(message: &str) -> bool {
 }
 
 /// Returns the file name of the SSTable that a message mentions.
-fn table_in(message: &str) -> Option<&str> {
+pub(super) fn table_in(message: &str) -> Option<&str> {
     let end = message.rfind(".sst")? + ".sst".len();
-    message[..end].rsplit('/').next()
+    message[..end].rsplit(['/', ' ']).next()
 }
 
-/// Leaves the first error in the data directory `dir`. If the report is lost, the error is found again.
-pub(super) fn report(dir: &Path, message: &str) {
-    let written = File::create_new(corruption_report(dir))
-        .and_then(|mut file| file.write_all(message.as_bytes()));
-    if let Err(error) = written
-        && error.kind() != io::ErrorKind::AlreadyExists
-    {
-        tracing::warn!(%error, "cannot record that the store is corrupt");
-    }
-}
-
-/// Reports the error of a failed start if it may be a bad sector, in a file of any kind.
-pub(crate) fn report_failed_start(dir: &Path, message: &str) {
-    if unreadable_file(message).is_some() {
-        report(dir, message);
-    }
+/// Returns the SSTable and the offset that a message mentions. Together, they identify a block.
+pub(super) fn block_in(message: &str) -> (Option<&str>, Option<&str>) {
+    let offset = message
+        .rsplit_once(" offset ")
+        .and_then(|(_, rest)| rest.split(' ').next());
+    (table_in(message), offset)
 }
 
 /// Returns the name of the engine's file for which RocksDB reports `EIO`.
@@ -112,120 +91,31 @@ pub(super) fn unreadable_file(message: &str) -> Option<&str> {
     rest.split([':', ' ']).next().filter(|_| is_eio(rest))
 }
 
-/// Returns the reported error if it occurs again. Otherwise removes the report, so that a transient fault
-/// does not cost the store. Fails, and keeps the report, if the disk does not work well enough to tell.
-pub(super) fn confirm_report(
-    directory: &Directory,
-    options: DiskOptions,
-) -> io::Result<Option<String>> {
-    let path = corruption_report(directory.path());
-    if !path.try_exists()? {
-        return Ok(None);
-    }
-    let message = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
-    let engine = directory.engine();
-    let holds = if let Some(name) = unreadable_file(&message) {
-        let check_disk = || {
-            thread::sleep(SECTOR_PAUSE);
-            fs::read(directory.mark())?;
-            // The page cache can serve that read during an outage, but not a sync.
-            let mut report = File::options().write(true).open(&path)?;
-            report.write_all(message.as_bytes())?;
-            report.sync_all()
-        };
-        match File::open(engine.join(name)) {
-            Ok(file) => has_bad_sector(|block, at| file.read_at(block, at), check_disk)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            Err(error) => return Err(error),
-        }
-    } else if Fault::of(&message) == Fault::Corrupt {
-        match scan(&engine, options, table_in(&message)) {
-            Ok(()) => false,
-            Err(ReadError::Corrupt(_)) => true,
-            Err(ReadError::Io(reason)) => return Err(io::Error::other(reason)),
-        }
-    } else {
-        false
-    };
-    if !holds {
-        tracing::warn!(
-            error = message,
-            "the store's error did not recur; the store is kept"
-        );
-        fs::remove_file(path)?;
-    }
-    Ok(holds.then_some(message))
-}
-
-/// Returns whether one offset of a file keeps failing while the rest of the disk works.
-fn has_bad_sector(
-    read_at: impl Fn(&mut [u8], u64) -> io::Result<usize>,
-    check_disk: impl Fn() -> io::Result<()>,
-) -> io::Result<bool> {
-    let mut block = vec![0; 64 << 10];
-    let (mut offset, mut failures) = (0, 0);
-    while failures <= SECTOR_ATTEMPTS {
-        match read_at(&mut block, offset) {
-            Ok(0) => return Ok(false),
-            Ok(bytes) => (offset, failures) = (offset + bytes as u64, 0),
-            Err(error) if is_eio(&error.to_string()) => {
-                check_disk()?;
-                failures += 1;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(true)
-}
-
-/// Reads the key range of one SSTable, or else everything, and changes no file. Opening alone would not
-/// notice every missing SSTable.
-fn scan(engine: &Path, options: DiskOptions, table: Option<&str>) -> Result<(), ReadError> {
-    let mut settings = settings::derive(options)?;
-    settings.create_if_missing(false);
-    let db = DB::open_for_read_only(&settings, engine, false)?;
-    let mut range = ReadOptions::default();
-    if let Some(table) = table {
-        let mut files = db.live_files()?.into_iter();
-        let Some(file) = files.find(|file| file.name.trim_start_matches('/') == table) else {
-            return Ok(());
-        };
-        if let (Some(first), Some(last)) = (file.start_key, file.end_key) {
-            range.set_iterate_range(first..successor(&last).to_vec());
-        }
-    }
-    let mut cursor = db.raw_iterator_opt(range);
-    cursor.seek_to_first();
-    while cursor.valid() {
-        cursor.next();
-    }
-    Ok(cursor.status()?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_is_bad_only_if_it_keeps_failing_on_a_working_disk() {
-        let eio = || io::Error::from_raw_os_error(5);
-        let failing = |times: usize| {
-            let left = std::cell::Cell::new(times);
-            move |_: &mut [u8], at| match at {
-                1 if left.replace(left.get().saturating_sub(1)) > 0 => Err(eio()),
-                _ => Ok(usize::from(at < 3)),
-            }
-        };
-        assert!(has_bad_sector(failing(usize::MAX), || Ok(())).unwrap());
-        assert!(!has_bad_sector(failing(SECTOR_ATTEMPTS), || Ok(())).unwrap());
-        assert!(has_bad_sector(failing(usize::MAX), || Err(eio())).is_err());
+    fn unreadable_file_is_named_by_the_error() {
         let wal = "/d/engine: IO error: While reading: /d/engine/000008.log: I/O error";
         assert_eq!(unreadable_file(wal), Some("000008.log"));
     }
 
     #[test]
-    fn only_certain_corruption_costs_the_store_and_only_an_unwritten_batch_is_refused() {
+    fn errors_count_as_corruption_or_a_full_disk_only_if_that_is_certain() {
         for (fault, message) in [
+            (
+                Fault::Other,
+                "IO error: No such file or directory: While open a file for appending: /d/000009.sst",
+            ),
+            (
+                Fault::Other,
+                "IO error: While appending to file: /d/000009.sst: I/O error",
+            ),
+            (
+                Fault::NoSpace,
+                "IO error: While appending to file: /d/000008.log: Disk quota exceeded",
+            ),
             (
                 Fault::Corrupt,
                 "Corruption: block checksum mismatch in /d/000009.sst",

@@ -2,10 +2,9 @@
 //!
 //! RocksDB compacts a level when it grows. A client's delete replaces a large record by a tiny tombstone
 //! record, so no level grows, and the space would stay in use on an idle store. The writer therefore samples
-//! how much its deletes and tiny values free. A restart forgets that estimate; the space then comes back
-//! with ordinary compactions, at the latest after RocksDB's 30 days.
+//! how much its deletes and tiny values free. The estimate is saved in a file, so that it survives a restart.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs, path::Path};
 
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
@@ -20,6 +19,10 @@ const EXACT_CHANGES: u64 = 512;
 /// Of further changes, one in so many is measured.
 const SAMPLE_STEP: u64 = 64;
 
+/// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
+/// compactions, at the latest after RocksDB's 30 days.
+const FILE: &str = "GARBAGE";
+
 /// An estimate of the bytes that compactions would free.
 pub(super) struct Garbage {
     /// By the key prefix of a table or bucket.
@@ -33,7 +36,7 @@ pub(super) struct Garbage {
 
 /// The keys from `first` to `last`, with the uncompressed bytes of their garbage. Dropping a bucket
 /// deletes keys in order, and the span spares compacting those that it has not reached.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) first: Vec<u8>,
     pub(super) last: Vec<u8>,
@@ -54,18 +57,41 @@ impl Span {
     }
 }
 
-impl Default for Garbage {
-    fn default() -> Self {
-        Self {
+/// Saves the spans of an estimate in the folder `engine`. Returns false after an error.
+pub(super) fn save(engine: &Path, spans: &[Span]) -> bool {
+    let spans: Vec<_> = spans
+        .iter()
+        .map(|span| (&span.first, &span.last, span.dead))
+        .collect();
+    rmp_serde::to_vec(&spans).is_ok_and(|bytes| fs::write(engine.join(FILE), bytes).is_ok())
+}
+
+impl Garbage {
+    /// Returns the estimate that was saved in the folder `engine`, or an empty one.
+    pub(super) fn load(engine: &Path) -> Self {
+        let mut garbage = Self {
             by_prefix: BTreeMap::new(),
             changes: 0,
             written: 0,
             random: Pcg64Mcg::new(1),
+        };
+        let bytes = fs::read(engine.join(FILE)).unwrap_or_default();
+        let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
+        for (first, last, dead) in spans {
+            garbage.add_span(&Span { first, last, dead });
         }
+        garbage
     }
-}
 
-impl Garbage {
+    pub(super) fn spans(&self) -> Vec<Span> {
+        self.by_prefix.values().cloned().collect()
+    }
+
+    pub(super) fn add_span(&mut self, span: &Span) {
+        self.note(&span.first, span.dead);
+        self.note(&span.last, 0);
+    }
+
     /// Estimates the bytes that a batch is about to free, by key.
     pub(super) fn sample<'a>(&mut self, db: &DB, batch: &'a Batch<'_>) -> Vec<(&'a [u8], u64)> {
         let mut freed = Vec::new();
@@ -101,7 +127,7 @@ impl Garbage {
         }
     }
 
-    pub(super) fn note(&mut self, key: &[u8], dead: u64) {
+    fn note(&mut self, key: &[u8], dead: u64) {
         let prefix = key[..key.len() - store_key(key).len()].to_vec();
         let span = self.by_prefix.entry(prefix).or_insert_with(|| Span {
             first: key.to_vec(),

@@ -1,12 +1,20 @@
-//! The maintenance thread on RocksDB: it notices background errors, and compacts ranges with much garbage.
+//! The maintenance thread on RocksDB: it runs repairs, watches the WAL, and compacts ranges with much garbage.
 
 use std::{error::Error, mem, time::Duration};
 
 use quorate_core::effect::api::Compaction;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-use super::{adapter::Rocks, garbage::Span, settings::memtable_bytes};
-use crate::disk::{adapter::Adapter as _, maintenance::Threshold, writer::SharedWriter};
+use super::{
+    adapter::Rocks,
+    garbage::{self, Span},
+    repair::repair,
+    settings::memtable_bytes,
+};
+use crate::{
+    directory::free_bytes,
+    disk::{adapter::Adapter as _, maintenance::Threshold, writer::SharedWriter},
+};
 
 /// How often the thread looks for background errors. A commit notices them by itself.
 const TICK: Duration = Duration::from_secs(1);
@@ -20,45 +28,64 @@ const SLICE_TABLES: usize = 64;
 /// Maintains the engine until it closes.
 pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
     let mut stuck_ticks = 0;
-    // The estimate of garbage does not survive a restart.
+    let mut saved_spans = rocks.garbage().spans();
+    // A full disk may have kept the last process from saving its estimate of garbage.
     let mut has_unknown_garbage = rocks.number("live-sst-files-size") > 0;
     for tick in 1..u64::MAX {
         rocks.queue.sleep_until_needed(TICK);
-        // Nothing can be repaired while the database is open.
-        rocks.queue.change(|state| state.is_awaited = false);
-        let state = rocks.queue.state();
-        if state.stop {
+        rocks.replace_deleted_wal();
+        rocks.queue.run_repair(&rocks.dir, |suspicion| {
+            repair(rocks, writer, &suspicion.error)
+        });
+        // No commit follows a request to stop, so the estimate is then final.
+        let must_stop = rocks.queue.state().stop;
+        let spans = rocks.garbage().spans();
+        if spans != saved_spans && garbage::save(&rocks.engine, &spans) {
+            saved_spans = spans;
+        }
+        if must_stop {
             return;
         }
+        let state = rocks.queue.state();
+        let needs_repair = state.suspicion.is_some();
         let wish = Some(state.wished).filter(|wish| *wish > state.compaction.fulfilled);
         drop(state);
         let is_writable = rocks.check_background().is_ok();
         let has_room = |free| free >= 4 * memtable_bytes(rocks.options);
         let is_stuck = !is_writable
+            && !needs_repair
             && rocks.queue.check().is_ok()
-            && fs4::available_space(&rocks.dir).is_ok_and(has_room);
+            && free_bytes(&rocks.dir).is_ok_and(has_room);
         stuck_ticks = if is_stuck { stuck_ticks + 1 } else { 0 };
         if stuck_ticks == RESUME_TICKS {
             stuck_ticks = 0;
-            rocks.reopen(writer);
+            let _no_commits = writer.lock();
+            match rocks.reopen() {
+                Ok(()) => tracing::info!("reopened the store, because the disk has room again"),
+                Err(error) => drop(rocks.halt("reopening", &error.to_string())),
+            }
         } else if let Some(fulfilled) = wish {
             let failure = reclaim(rocks, Span::everything(0))
                 .err()
                 .map(|error| error.to_string());
-            rocks.queue.state().compaction = Compaction {
-                fulfilled,
-                percent: 0,
-                failure,
-            };
+            let mut state = rocks.queue.state();
+            // A compaction that a repair has interrupted begins again.
+            if !state.is_urgent() {
+                state.compaction = Compaction {
+                    fulfilled,
+                    percent: 0,
+                    failure,
+                };
+            }
         } else if is_writable
             && tick.is_multiple_of(TICKS_PER_LOOK)
-            && !rocks.is_corrupt()
+            && !needs_repair
             && let Some(span) = choose(rocks).or_else(|| {
                 (is_low(rocks) && mem::take(&mut has_unknown_garbage)).then(|| Span::everything(0))
             })
         {
             match reclaim(rocks, span) {
-                Err(error) if !rocks.queue.state().stop => {
+                Err(error) if !rocks.queue.state().is_urgent() => {
                     tracing::warn!(%error, "the store cannot reclaim disk space");
                 }
                 Ok(()) | Err(_) => {}
@@ -68,7 +95,7 @@ pub(super) fn run(rocks: &Rocks, writer: &SharedWriter) {
 }
 
 fn is_low(rocks: &Rocks) -> bool {
-    fs4::available_space(&rocks.dir).is_ok_and(|free| {
+    free_bytes(&rocks.dir).is_ok_and(|free| {
         free < rocks
             .options
             .disk_low_bytes
@@ -81,7 +108,7 @@ fn choose(rocks: &Rocks) -> Option<Span> {
     let mut garbage = rocks.garbage();
     garbage.changes = 0;
     let is_busy = mem::take(&mut garbage.written) >= rocks.options.memtable_bytes_max;
-    let mut candidates: Vec<Span> = garbage.by_prefix.values().cloned().collect();
+    let mut candidates = garbage.spans();
     drop(garbage);
     candidates.sort_by_key(|span| std::cmp::Reverse(span.dead));
     // Many small buckets may be worth it only together.
@@ -112,17 +139,13 @@ fn reclaim(rocks: &Rocks, mut span: Span) -> Result<(), Box<dyn Error>> {
     compact(rocks, span).inspect_err(|_| {
         let mut garbage = rocks.garbage();
         for (_, span) in taken {
-            garbage.note(&span.first, span.dead);
-            garbage.note(&span.last, 0);
+            garbage.add_span(&span);
         }
     })
 }
 
 /// Compacts a span down to the last level. Writes and other compactions continue.
 fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
-    if rocks.is_corrupt() {
-        return Err("its store is corrupt and must be rebuilt first; see its log".into());
-    }
     let db = rocks.db()?;
     let starts = db
         .live_files()?
@@ -144,7 +167,7 @@ fn compact(rocks: &Rocks, span: Span) -> Result<(), Box<dyn Error>> {
             u8::try_from(100 * done / (bounds.len() - 1)).unwrap_or(100);
         // This call does not return its error.
         db.compact_range_opt(slice.first(), slice.last(), &options);
-        if rocks.queue.state().stop {
+        if rocks.queue.state().is_urgent() {
             return Err("it was interrupted".into());
         }
         rocks.check_background()?;

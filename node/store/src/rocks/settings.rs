@@ -15,17 +15,24 @@ use crate::options::{DiskOptions, MIB};
 
 /// Larger blocks compress better and have a smaller index, but each read decompresses a whole block.
 const BLOCK_BYTES: u64 = 16 << 10;
+const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
 const MARKERS_MAX: usize = 8_192;
 
 pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
+    derive_with(store, "")
+}
+
+/// `extra` has further options in RocksDB's text form. They cannot be added afterwards, because
+/// `get_options_from_string` returns a copy that does not keep the logger's callback alive.
+fn derive_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Error> {
     // These options have no setter. Preallocated files would use up the disk reserve. With a verified
     // chain of WALs, a power cut leaves a prefix of the commits. Every commit is in the WAL, so closing
     // needs no flush.
     let mut options = Options::default().get_options_from_string(format!(
         "merge_operator=UInt64AddOperator;allow_fallocate=false;track_and_verify_wals=true;\
          avoid_flush_during_shutdown=true;\
-         memtable_op_scan_flush_trigger={MARKERS_MAX};delayed_write_rate={}",
+         memtable_op_scan_flush_trigger={MARKERS_MAX};delayed_write_rate={};{extra}",
         128 * MIB
     ))?;
     options.create_if_missing(true);
@@ -50,6 +57,20 @@ pub(super) fn derive(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     ));
     limit_memory(&mut options, store);
     shape_levels(&mut options, store);
+    Ok(options)
+}
+
+/// Returns the options for reading as much as possible of a corrupt database.
+pub(super) fn tolerate_corruption(store: DiskOptions) -> Result<Options, rocksdb::Error> {
+    // An SSTable that does not open then fails only the reads that need it. Turning `paranoid_checks` off
+    // would do that too, but would also skip corrupt records in the WAL.
+    let mut options = derive_with(store, "open_files_async=true")?;
+    options.create_if_missing(false);
+    // With a cache, opening an SSTable reads its whole index and filter, and fails if any part is corrupt.
+    let mut tables = BlockBasedOptions::default();
+    tables.disable_cache();
+    tables.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+    options.set_block_based_table_factory(&tables);
     Ok(options)
 }
 
@@ -79,7 +100,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     tables.set_block_size(size(BLOCK_BYTES.min(store.table_bytes / 4)));
     // Fixed, so that a newer RocksDB does not prevent the rollback of a release.
     tables.set_format_version(6);
-    tables.set_bloom_filter(10.0, false);
+    tables.set_bloom_filter(FILTER_BITS_PER_KEY, false);
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_partition_filters(true);

@@ -2,18 +2,12 @@
 //!
 //! After corruption, every acknowledged value must be read back unchanged, or be unreadable, or the store
 //! must report a loss. Closing the store does not flush its memtable, so the files are as after `kill -9`.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "tests that corrupt real files, and wait for threads"
-)]
 
 use std::{
     any::Any,
     fs,
     ops::Range,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -26,10 +20,12 @@ use rand_pcg::Pcg64Mcg;
 use rocksdb::ReadOptions;
 use tempfile::TempDir;
 
-use super::{adapter::BAD_SECTOR_WAIT, *};
+use super::*;
 use crate::{
-    Bounds, CommitError, DiskEngine, Engine as _, EngineKind, Opened, Persist,
-    disk::adapter::Adapter as _, options::MIB,
+    Bounds, DiskEngine, Engine as _, EngineKind, Opened, Persist,
+    conformance::injection::{Block, Level, compact, find, until},
+    directory::corruption_report,
+    options::MIB,
 };
 
 /// The keys of a [`populated`] store.
@@ -110,6 +106,7 @@ fn populated() -> TempDir {
         }
         put(&mut engine, first..first + 10);
     }
+    engine.flush().unwrap();
     // This writes without the WAL, after which RocksDB would by default flush when it closes.
     adapter(&engine).check_background().unwrap();
     drop(engine);
@@ -122,7 +119,7 @@ fn copy(dir: &TempDir) -> TempDir {
     fs::create_dir(copy.path().join("engine")).unwrap();
     for file in files(dir, "")
         .into_iter()
-        .chain(["FORMAT", "mark"].map(|name| dir.path().join(name)))
+        .chain(["FORMAT", "mark", "engine.meta"].map(|name| dir.path().join(name)))
     {
         fs::copy(
             &file,
@@ -170,40 +167,55 @@ fn corrupt(dir: &TempDir, value: &[u8]) {
     edit(&file, |bytes| bytes[at] ^= 0xff);
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_mins(2);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        thread::sleep(Duration::from_millis(20));
+/// Moves the memtable into SSTables at `level`. The last level must be large enough to have one above it.
+pub(crate) fn flush_to(engine: &DiskEngine, level: Level) {
+    let db = adapter(engine).db().unwrap();
+    db.flush().unwrap();
+    match level {
+        Level::First => {}
+        Level::Middle => {
+            db.set_options(&[("level0_file_num_compaction_trigger", "1")])
+                .unwrap();
+            until("level 0 is empty", || {
+                engine.reader.statistics().tables_by_level[0] == 0
+            });
+            assert_ne!(engine.reader.statistics().tables_by_level[5], 0);
+        }
+        Level::Last => assert_eq!(compact(engine), None),
     }
 }
 
-fn compact(engine: &DiskEngine) -> Option<String> {
-    engine.reader.compact(1);
-    until("the compaction ends", || {
-        engine.reader.compaction().fulfilled == 1
-    });
-    engine.reader.compaction().failure
+/// Returns an offset within a partition of the index or filter of an SSTable. The file has its data, filter,
+/// index and properties in this order.
+pub(crate) fn offset_in(table: &[u8], block: Block) -> usize {
+    if block == Block::Index {
+        // The top level of the index is shorter than this.
+        return find(table, b"rocksdb.block.based").unwrap() - 85;
+    }
+    let varint = &table[find(table, b"data.size").unwrap() + 9..];
+    let last = varint.iter().position(|byte| *byte < 0x80).unwrap();
+    5 + varint[..=last]
+        .iter()
+        .rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
 }
 
 /// Checks a [`populated`] store after corruption, and that it works again once the node has dealt with the
 /// loss.
 fn check(dir: &TempDir, what: &str) -> Opened {
     let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(what);
-    let mut is_lost = opened.amnesia.is_some();
     for number in 0..KEYS {
-        match engine.get(Table::Objects, &key(number)) {
+        match engine.reader().get(Table::Objects, &key(number)) {
             Ok(Some(found)) if found == value(number) => {}
             Ok(found) => assert!(
                 opened.amnesia.is_some() && found.is_none_or(|found| found == "outdated"),
                 "{what}: {number}"
             ),
-            Err(_) => is_lost = true,
+            Err(_) => assert_ne!(engine.reader.gaps(), [], "{what}: {number}"),
         }
     }
     drop(engine);
     let (mut engine, again) = start(dir);
-    assert_eq!(again.amnesia.is_some(), is_lost, "{what}");
+    assert_eq!(again.amnesia, opened.amnesia, "{what}");
     let dealt_with = Write::Delete {
         table: Table::Meta,
         key: DATA_LOSS_KEY.into(),
@@ -212,22 +224,6 @@ fn check(dir: &TempDir, what: &str) -> Opened {
     drop(engine);
     assert_eq!(start(dir).1.amnesia, None, "{what}");
     opened
-}
-
-fn assert_set_aside(dir: &TempDir) {
-    let (mut engine, opened) = start(dir);
-    assert!(opened.amnesia.is_some());
-    assert!(
-        Path::new(&opened.refused.unwrap().moved_to)
-            .join("CURRENT")
-            .exists()
-    );
-    assert_eq!(engine.get(Table::Objects, &key(0)), Ok(None));
-    fs::create_dir(dir.path().join("engine.refused-kept")).unwrap();
-    DiskEngine::delete_set_aside(dir.path()).unwrap();
-    assert!(!dir.path().join("engine.refused-1").exists());
-    assert!(dir.path().join("engine.refused-kept").exists());
-    put(&mut engine, 0..1);
 }
 
 #[test]
@@ -251,7 +247,12 @@ fn no_corrupt_or_missing_file_loses_anything_silently() {
                     bytes[at..].iter_mut().take(512).for_each(|byte| *byte = 0);
                 }),
             }
-            check(&dir, &format!("{}, round {round} at {at}", file.display()));
+            let what = format!("{}, round {round} at {at}", file.display());
+            let amnesia = check(&dir, &what).amnesia;
+            assert!(
+                amnesia.is_none() || !what.contains(".sst"),
+                "{what}: {amnesia:?}"
+            );
         }
     }
 }
@@ -265,8 +266,12 @@ fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
         edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
             bytes.truncate(usize::try_from(cut).unwrap());
         });
-        let loss = check(&dir, &format!("cut at {cut}")).amnesia;
-        holes += usize::from(loss.is_some_and(|loss| loss.reason.contains("of its 21 commits")));
+        let tables = files(&dir, ".sst").len();
+        if let Some(refused) = check(&dir, &format!("cut at {cut}")).refused {
+            holes += usize::from(refused.reason.contains("of its 21 commits"));
+            let kept = numbered_files(refused.moved_to.as_ref(), "sst").unwrap();
+            assert_eq!(kept.len(), tables, "salvage needs every SSTable");
+        }
     }
     assert_ne!(holes, 0);
 }
@@ -357,7 +362,9 @@ fn a_scan_never_passes_a_corrupt_block() {
     ] {
         let dir = populated();
         corrupt(&dir, &value(75));
-        let (mut engine, _) = start(&dir);
+        let (engine, _) = start(&dir);
+        // Prevent the repair.
+        engine.reader.queue().change(|state| state.stop = true);
         let mut bounds = Bounds {
             reverse,
             only,
@@ -375,71 +382,75 @@ fn a_scan_never_passes_a_corrupt_block() {
                 }
             }
         }
-        assert!(matches!(
-            engine.commit(&[], Persist::Now),
-            Err(CommitError::Failed(_))
-        ));
-        drop(engine);
-        assert_set_aside(&dir);
     }
 }
 
 #[test]
-fn a_compaction_that_meets_a_corrupt_block_fails_even_an_idle_store() {
-    for is_requested in [false, true] {
-        let dir = populated();
-        corrupt(&dir, &value(75));
-        let (engine, _) = start(&dir);
-        if is_requested {
-            assert!(compact(&engine).unwrap().contains("Corruption"));
-        } else {
-            adapter(&engine)
-                .db()
-                .unwrap()
-                .set_options(&[("level0_file_num_compaction_trigger", "2")])
-                .unwrap();
-        }
-        until("the store fails", || engine.reader.failure().is_some());
-        drop(engine);
-        assert_set_aside(&dir);
-    }
-}
-
-#[test]
-fn corruption_of_the_nodes_own_state_does_not_prevent_the_start() {
-    let (dir, mut engine) = fresh(options());
-    put(&mut engine, 0..KEYS);
-    let state = Write::Put {
-        table: Table::Meta,
-        key: "state".into(),
-        value: value(KEYS),
-    };
-    engine.commit(&[state], Persist::Now).unwrap();
-    adapter(&engine).db().unwrap().flush().unwrap();
-    drop(engine);
-    corrupt(&dir, &value(KEYS));
-    assert_set_aside(&dir);
-}
-
-#[test]
-fn a_disk_that_reads_again_keeps_its_store() {
+fn idle_store_repairs_a_block_that_an_automatic_compaction_meets() {
     let dir = populated();
-    let (engine, _) = start(&dir);
-    let table = files(&dir, ".sst").remove(0);
-    let error = ReadError::Io(format!(
-        "IO error: While pread offset 0 len 9: {}: Input/output error",
-        table.display()
-    ));
-    for retried in [Duration::ZERO, BAD_SECTOR_WAIT] {
-        adapter(&engine).report_failed_read(&[], &error, retried);
-        assert_eq!(
-            DiskEngine::is_marked_corrupt(dir.path()),
-            !retried.is_zero()
-        );
-    }
+    corrupt(&dir, &value(75));
+    let (mut engine, _) = start(&dir);
+    let trigger = [("level0_file_num_compaction_trigger", "2")];
+    adapter(&engine)
+        .db()
+        .unwrap()
+        .set_options(&trigger)
+        .unwrap();
+    until("there is a gap", || !engine.reader.gaps().is_empty());
+    put(&mut engine, 0..1);
     drop(engine);
-    assert_eq!(check(&dir, "an outage").amnesia, None);
-    assert!(!DiskEngine::is_marked_corrupt(dir.path()));
+    assert_eq!(check(&dir, "repaired").amnesia, None);
+}
+
+#[test]
+fn repair_in_the_last_level_keeps_all_other_sstables() {
+    let (dir, mut engine) = fresh(DiskOptions {
+        table_bytes: 64 << 10,
+        ..options()
+    });
+    put(&mut engine, 0..2_000);
+    assert_eq!(compact(&engine), None);
+    drop(engine);
+    // Open it once, so that no obsolete file is left. The MANIFEST then gets the torn end of a crash.
+    drop(start(&dir));
+    edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
+        bytes.extend([1, 2, 3, 4, 90, 0, 1, 6])
+    });
+    let (mut before, bytes) = (files(&dir, ".sst"), bytes_of(&dir, ".sst"));
+    edit(&before.remove(10), |bytes| bytes.truncate(100));
+    let (engine, opened) = start(&dir);
+    assert_eq!((opened.amnesia, engine.reader.gaps().len()), (None, 1));
+    assert!(before.iter().all(|file| file.exists()) && bytes_of(&dir, ".sst") < bytes);
+    let lost = (0..2_000)
+        .filter(|number| engine.get(Table::Objects, &key(*number)) != Ok(Some(value(*number))));
+    assert!((1..200).contains(&lost.count()));
+}
+
+#[test]
+fn missing_sstable_above_much_data_leaves_the_store_unopened_and_unchanged() {
+    let dir = populated();
+    fs::remove_file(files(&dir, ".sst").pop().unwrap()).unwrap();
+    let before = files(&dir, ".sst");
+    let tiny = DiskOptions {
+        table_bytes: 1 << 10,
+        may_set_aside: false,
+        ..options()
+    };
+    let error = DiskEngine::open(dir.path(), tiny).unwrap_err();
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    assert!(before.iter().all(|file| file.exists()));
+}
+
+#[test]
+fn start_completes_an_interrupted_replacement_of_the_engine() {
+    let (dir, other) = (populated(), populated());
+    fs::rename(
+        other.path().join("engine"),
+        dir.path().join("engine.repaired"),
+    )
+    .unwrap();
+    fs::remove_file(dir.path().join("engine/CURRENT")).unwrap();
+    assert_eq!(check(&dir, "half deleted").amnesia, None);
 }
 
 #[test]
@@ -557,39 +568,31 @@ fn memory_open_files_and_the_wal_stay_within_their_limits() {
 }
 
 #[test]
-fn corruption_that_does_not_recur_keeps_the_store() {
+fn error_that_does_not_recur_loses_nothing() {
     for error in [
         "Corruption: block checksum mismatch in FILE offset 0",
         "IO error: No such file or directory: FILE",
+        "IO error: While pread offset 0 len 9: FILE: Input/output error",
         "Corruption: bad entry in block",
     ] {
         let dir = populated();
-        fault::report(
-            dir.path(),
-            &error.replace("FILE", files(&dir, ".sst")[1].to_str().unwrap()),
-        );
-        assert_eq!(check(&dir, error).amnesia, None);
+        let error = error.replace("FILE", files(&dir, ".sst")[1].to_str().unwrap());
+        fs::write(corruption_report(dir.path()), &error).unwrap();
+        assert_eq!(check(&dir, &error).amnesia, None);
         assert!(!DiskEngine::is_marked_corrupt(dir.path()));
+        assert_eq!(start(&dir).0.reader.gaps(), []);
     }
 }
 
 #[test]
-fn the_last_copy_stays_in_place_and_serves_what_is_readable() {
-    let dir = populated();
-    corrupt(&dir, &value(75));
-    assert!(start(&dir).0.get(Table::Objects, &key(75)).is_err());
-    let alone = DiskOptions {
-        may_set_aside: false,
-        ..options()
-    };
-    let (mut engine, opened) = DiskEngine::open(dir.path(), alone).unwrap();
-    assert_eq!((opened.amnesia, opened.refused), (None, None));
-    assert!(engine.get(Table::Objects, &key(75)).is_err());
-    assert!(engine.get(Table::Objects, &key(0)) == Ok(Some(value(0))));
-    assert!(compact(&engine).unwrap().contains("must be rebuilt"));
-    put(&mut engine, 0..1);
+fn space_of_deletes_comes_back_after_a_restart() {
+    let (dir, mut engine) = fresh(options());
+    put(&mut engine, 0..10_000);
+    assert_eq!(compact(&engine), None);
+    set(&mut engine, 0..9_900, |_| Some("tombstone".into()));
     drop(engine);
-    assert_set_aside(&dir);
+    let _open = start(&dir);
+    until("the files shrink", || bytes_of(&dir, ".sst") < 2 * MIB);
 }
 
 #[test]
@@ -599,6 +602,7 @@ fn a_low_disk_gets_back_the_space_of_deletes_before_a_restart() {
     assert_eq!(compact(&engine), None);
     set(&mut engine, 0..1_900, |_| None);
     drop(engine);
+    fs::remove_file(dir.path().join("engine/GARBAGE")).unwrap();
     let low = DiskOptions {
         disk_low_bytes: u64::MAX,
         ..options()

@@ -1,51 +1,19 @@
 //! Fills a real file system under RocksDB: a tmpfs in a mount namespace of the test's own.
-//!
-//! This is a separate binary, because a child process briefly inherits the directory locks of other tests.
-#![cfg(test)]
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a test that fills a real disk, and waits for threads"
-)]
 
-use std::{
-    env, fs,
-    path::PathBuf,
-    process::Command,
-    thread,
-    time::{Duration, Instant},
-};
+use std::fs;
 
 use bytes::Bytes;
 use quorate_core::storage::{BucketId, RecordKey, Table, Write};
-use quorate_store::{CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
-const DISK_BYTES: usize = 64 << 20;
-
-/// Runs the current test again with a small disk. Returns that disk in the child process only.
-fn small_disk() -> Option<PathBuf> {
-    if let Some(disk) = env::var_os("SMALL_DISK") {
-        return Some(disk.into());
-    }
-    let disk = tempfile::tempdir().unwrap();
-    let script = format!(
-        "mount -t tmpfs -o size={DISK_BYTES} tmpfs \"$SMALL_DISK\" && exec \"$0\" --exact \"$1\""
-    );
-    let output = Command::new("unshare")
-        .args(["-rm", "sh", "-c", &script])
-        .arg(env::current_exe().unwrap())
-        .arg(thread::current().name().unwrap())
-        .env("SMALL_DISK", disk.path())
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && text.contains("1 passed"),
-        "{text}"
-    );
-    None
-}
+use crate::{
+    CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist,
+    conformance::{
+        child::{DISK_BYTES, small_disk},
+        injection::{compact, until},
+    },
+};
 
 fn options(disk_reserve_bytes: u64) -> DiskOptions {
     DiskOptions {
@@ -81,25 +49,8 @@ fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
     outcome.is_ok()
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_mins(2);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        thread::sleep(Duration::from_millis(20));
-    }
-}
-
-fn compact(engine: &DiskEngine) -> Option<String> {
-    let reader = engine.reader();
-    let wish = reader.compaction().fulfilled + 1;
-    reader.compact(wish);
-    until("the compaction ends", || {
-        reader.compaction().fulfilled == wish
-    });
-    reader.compaction().failure
-}
-
 #[test]
+#[ignore = "starts child processes"]
 fn deletes_empty_a_disk_that_the_store_has_filled() {
     let Some(disk) = small_disk() else { return };
     let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
@@ -124,6 +75,7 @@ fn deletes_empty_a_disk_that_the_store_has_filled() {
 }
 
 #[test]
+#[ignore = "starts child processes"]
 fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
     let Some(disk) = small_disk() else { return };
     let (dir, ballast) = (disk.join("data"), disk.join("ballast"));

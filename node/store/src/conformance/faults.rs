@@ -1,0 +1,510 @@
+//! The failure model: what the node sees of a corrupt block and of a full disk.
+//!
+//! The simulated store, fjall and RocksDB pass the same tests, so that the simulator's results hold for the
+//! real engines. The tests of details that only files have run on the real engines.
+
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::{
+    model::key::successor,
+    storage::{
+        BucketId, RecordKey, Table, Unreadable, Write,
+        quarantine::{self, Quarantined},
+    },
+};
+use rand::Rng as _;
+use rand_pcg::Pcg64Mcg;
+
+use super::{
+    child::{small_disk, this_test},
+    injection::{Block, Level, Resource, Store, compact, options, until},
+};
+use crate::{Bounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};
+
+const KEYS: u64 = 900;
+/// The key whose block is corrupted. The next key is deleted, and the one after that has only its old value.
+const VICTIM: u64 = 450;
+/// The most keys that the range of one data block can have.
+const BLOCK_KEYS: usize = 30;
+const NO_KEYS: [u64; 0] = [];
+const STATE: Bytes = Bytes::from_static(b"state");
+
+fn key(number: u64) -> Bytes {
+    RecordKey::new(number << 50, BucketId(1 + number / 300), "key".into()).store_key()
+}
+
+/// Returns 1,000 bytes that do not compress.
+fn value(number: u64, version: u64) -> Bytes {
+    let mut bytes = vec![0; 1_000];
+    Pcg64Mcg::new(u128::from(number << 16 | version << 8)).fill_bytes(&mut bytes[8..]);
+    bytes.into()
+}
+
+/// A store, and the values that it has acknowledged.
+struct Case {
+    store: Store,
+    model: BTreeMap<u64, Option<Bytes>>,
+}
+
+impl Case {
+    /// Puts old values in the last level. At `level`, a third of them is overwritten and a third deleted.
+    fn new(kind: Option<EngineKind>, level: Level) -> Self {
+        let mut case = Self {
+            store: Store::new(kind),
+            model: BTreeMap::new(),
+        };
+        for (version, level) in [(1, Level::Last), (2, level)] {
+            let state = Write::Put {
+                table: Table::Meta,
+                key: STATE,
+                value: value(KEYS, version),
+            };
+            case.store.engine().commit(&[state], Persist::Now).unwrap();
+            let changed = (0..KEYS).filter(|number| version == 1 || number % 3 != 2);
+            let new = |number: u64| {
+                (version == 1 || number.is_multiple_of(3)).then(|| value(number, version))
+            };
+            case.set(changed.map(|number| (number, new(number))).collect())
+                .unwrap();
+            case.store.flush_to(level);
+        }
+        case
+    }
+
+    fn corrupted(kind: Option<EngineKind>, level: Level, block: Block) -> Self {
+        let mut case = Self::new(kind, level);
+        case.store.corrupt(&key(VICTIM), &value(VICTIM, 2), block);
+        case.store.restart();
+        case
+    }
+
+    fn set(&mut self, changes: Vec<(u64, Option<Bytes>)>) -> Result<(), CommitError> {
+        let write = |(number, value): (u64, Option<Bytes>)| {
+            let (table, key) = (Table::Objects, key(number));
+            match value {
+                Some(value) => Write::Put { table, key, value },
+                None => Write::Delete { table, key },
+            }
+        };
+        let writes: Vec<_> = changes.iter().cloned().map(write).collect();
+        self.store.engine().commit(&writes, Persist::Now)?;
+        self.model.extend(changes);
+        Ok(())
+    }
+
+    /// Checks that every key is current or unreadable, and returns the unreadable ones.
+    fn unreadable(&mut self) -> Vec<u64> {
+        let mut unreadable = Vec::new();
+        for (number, expected) in &self.model {
+            match self.store.get(Table::Objects, &key(*number)) {
+                Ok(found) => assert!(found == *expected, "key {number} is outdated or absent"),
+                Err(_) => unreadable.push(*number),
+            }
+        }
+        unreadable
+    }
+
+    fn scan(&mut self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Unreadable> {
+        let mut items: Vec<(Bytes, Bytes)> = Vec::new();
+        loop {
+            let start = items
+                .last()
+                .map(|(key, _)| successor(key))
+                .unwrap_or_default();
+            let page = self.store.scan(
+                table,
+                &Bounds {
+                    start,
+                    ..Bounds::everything()
+                },
+            )?;
+            items.extend(page.items);
+            if !page.more {
+                return Ok(items);
+            }
+        }
+    }
+
+    /// Checks that the store has lost values only within gaps, also after a restart, and that a refill
+    /// restores it. Returns the keys whose values were lost.
+    fn check_gaps_and_refill(&mut self) -> Vec<u64> {
+        let scanned = self.scan(Table::Objects).unwrap();
+        let mut lost = self.unreadable();
+        let gaps = self.store.gaps();
+        for number in 0..KEYS {
+            let is_in_gap = gaps
+                .iter()
+                .any(|gap| gap.check_absent(&key(number)).is_err());
+            let is_absent = scanned
+                .binary_search_by_key(&&key(number), |(key, _)| key)
+                .is_err();
+            assert_eq!(
+                lost.contains(&number),
+                is_in_gap && is_absent,
+                "key {number}"
+            );
+        }
+        let kept = self
+            .model
+            .iter()
+            .filter(|(number, _)| !lost.contains(number));
+        assert!(
+            kept.filter_map(|(number, value)| Some((key(*number), value.clone()?)))
+                .eq(scanned)
+        );
+        assert!(gaps.iter().all(|gap| gap.bucket.is_some()), "{gaps:?}");
+
+        assert_eq!(self.store.real().and_then(compact), None);
+        self.store.restart();
+        assert_eq!((&self.unreadable(), &self.store.gaps()), (&lost, &gaps));
+        assert!(self.store.get(Table::Meta, &STATE) == Ok(Some(value(KEYS, 2))));
+
+        lost.retain(|number| self.model[number].is_some());
+        self.set(
+            lost.iter()
+                .map(|number| (*number, self.model[number].clone()))
+                .collect(),
+        )
+        .unwrap();
+        let closes: Vec<_> = gaps.iter().map(|gap| gap.close()).collect();
+        self.store.engine().commit(&closes, Persist::Now).unwrap();
+        assert_eq!(self.unreadable(), NO_KEYS);
+        lost
+    }
+
+    fn check_loss_of_one_block(&mut self) {
+        let lost = self.check_gaps_and_refill();
+        assert!(
+            lost.contains(&VICTIM) && lost.len() <= BLOCK_KEYS,
+            "{lost:?}"
+        );
+    }
+
+    fn dir(&self) -> &Path {
+        let Store::Real(_, dir) = &self.store else {
+            panic!("the store is simulated")
+        };
+        dir.path()
+    }
+}
+
+const LEVELS: [Level; 3] = [Level::First, Level::Middle, Level::Last];
+
+fn corrupt_data_block_becomes_a_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
+    for level in LEVELS {
+        let mut case = Case::corrupted(kind, level, Block::Data);
+        let neighbours = [VICTIM - 1, VICTIM + 2];
+        case.set(
+            neighbours
+                .map(|number| (number, Some(value(number, 3))))
+                .into(),
+        )
+        .unwrap();
+        let lost = case.unreadable();
+        assert!(
+            !neighbours.iter().any(|number| lost.contains(number)),
+            "{level:?}"
+        );
+        case.check_loss_of_one_block();
+    }
+}
+
+fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
+    for level in LEVELS {
+        let lost = Case::corrupted(kind, level, Block::Index).check_gaps_and_refill();
+        assert!(
+            lost.len() < if level == Level::First { 330 } else { 100 },
+            "{level:?}: {lost:?}"
+        );
+    }
+}
+
+fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
+    for level in LEVELS {
+        let mut case = Case::corrupted(kind, level, Block::Filter);
+        assert_eq!(
+            (case.unreadable(), case.store.gaps()),
+            (vec![], vec![]),
+            "{level:?}"
+        );
+        assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
+    }
+}
+
+fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>) {
+    let Some(_) = small_disk() else { return };
+    for resource in [Resource::Bytes, Resource::Inodes] {
+        let mut case = Case::new(kind, Level::First);
+        case.store.fill_disk(resource, 0);
+        let mut versions = 3..;
+        let mut overwrite = |case: &mut Case| {
+            let version = versions.next().unwrap();
+            let outcome = case.set(
+                (0..50)
+                    .map(|number| (number, Some(value(number, version))))
+                    .collect(),
+            );
+            assert!(
+                matches!(outcome, Ok(()) | Err(CommitError::Full)),
+                "{outcome:?}"
+            );
+            outcome.is_ok()
+        };
+        until("a commit is rejected", || !overwrite(&mut case));
+        assert_eq!(case.unreadable(), NO_KEYS);
+        case.store.free_disk();
+        until("commits resume", || overwrite(&mut case));
+        assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
+    }
+}
+
+/// Gives each attempt a little more room, so that it fails at a later step.
+fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
+    let Some(_) = small_disk() else { return };
+    for (resource, step) in [(Resource::Bytes, 128 << 10), (Resource::Inodes, 1)] {
+        let mut case = Case::corrupted(kind, Level::First, Block::Data);
+        for left in (0..).step_by(step) {
+            case.store.fill_disk(resource, left);
+            let is_repaired = case.scan(Table::Objects).is_ok();
+            assert!(
+                !is_repaired || left > 0,
+                "a scan has passed the corrupt block"
+            );
+            assert!(
+                (1..=BLOCK_KEYS + 2).contains(&case.unreadable().len()),
+                "{resource:?}: {left}"
+            );
+            assert_eq!(
+                case.store.real().and_then(|engine| engine.reader.failure()),
+                None
+            );
+            if is_repaired {
+                case.store.free_disk();
+                break;
+            }
+            case.store.stop();
+            case.store.free_disk();
+            case.store.restart();
+        }
+        until("commits resume", || case.set(Vec::new()).is_ok());
+        case.check_loss_of_one_block();
+    }
+}
+
+fn repair_resumes_when_a_full_disk_has_room(kind: Option<EngineKind>) {
+    let Some(_) = small_disk() else { return };
+    let mut case = Case::corrupted(kind, Level::Last, Block::Data);
+    case.store.fill_disk(Resource::Bytes, 0);
+    assert!(case.scan(Table::Objects).is_err());
+    assert_eq!(case.store.gaps(), []);
+    case.store.free_disk();
+    until("the block is repaired", || {
+        case.scan(Table::Objects).is_ok()
+    });
+    until("commits resume", || case.set(Vec::new()).is_ok());
+    case.check_loss_of_one_block();
+}
+
+fn possibly_superseded_records_move_to_the_quarantine(kind: Option<EngineKind>) {
+    let mut case = Case::corrupted(kind, Level::First, Block::Data);
+    let lost = case.check_gaps_and_refill();
+    let parse = |(key, value)| {
+        Some((
+            Quarantined::parse(&key)?.key.store_key(),
+            quarantine::unwrap(&value)?.1,
+        ))
+    };
+    let quarantined: BTreeMap<_, _> = case
+        .scan(Table::Meta)
+        .unwrap()
+        .into_iter()
+        .filter_map(parse)
+        .collect();
+    assert!(!lost.is_empty() && quarantined.len() <= BLOCK_KEYS);
+    assert!(
+        lost.iter()
+            .all(|number| quarantined[&key(*number)] == value(*number, 1))
+    );
+    assert!(case.dir().join("engine.damaged-1").exists());
+}
+
+fn several_corrupt_blocks_cost_only_their_own_ranges(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::First);
+    // The first block also has the commit number. The block of the old value lies below another corrupt one.
+    let victims = [(0, 2), (150, 2), (VICTIM, 2), (VICTIM + 2, 1)];
+    for (number, version) in victims {
+        case.store
+            .corrupt(&key(number), &value(number, version), Block::Data);
+    }
+    case.store.restart();
+    let lost = case.check_gaps_and_refill();
+    let is_near_victim = |number: &u64| {
+        victims
+            .iter()
+            .any(|(at, _)| at.abs_diff(*number) < BLOCK_KEYS as u64)
+    };
+    assert!(
+        lost.len() >= victims.len() && lost.iter().all(is_near_victim),
+        "{lost:?}"
+    );
+}
+
+fn corrupt_index_below_a_corrupt_block_uncovers_no_old_value(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::First);
+    case.store
+        .corrupt(&key(VICTIM), &value(VICTIM, 2), Block::Data);
+    case.store
+        .corrupt(&key(VICTIM), &value(VICTIM, 1), Block::Index);
+    case.store.restart();
+    assert!(case.check_gaps_and_refill().contains(&VICTIM));
+}
+
+fn compaction_repairs_a_block_that_no_read_has_met(kind: Option<EngineKind>) {
+    let mut case = Case::corrupted(kind, Level::First, Block::Data);
+    assert_eq!(case.store.real().and_then(compact), None);
+    assert_ne!(case.store.gaps(), []);
+    case.check_loss_of_one_block();
+}
+
+fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::First);
+    let copy = case.dir().join("engine.meta");
+    let outdated = fs::read(&copy).unwrap();
+    let other = Write::Put {
+        table: Table::Meta,
+        key: "other".into(),
+        value: Bytes::new(),
+    };
+    case.store.engine().commit(&[other], Persist::Now).unwrap();
+    case.store.flush_to(Level::First);
+    case.store.corrupt(&STATE, &value(KEYS, 2), Block::Data);
+    let current = fs::read(&copy).unwrap();
+
+    fs::write(&copy, outdated).unwrap();
+    let error = DiskEngine::open(case.dir(), options(kind)).unwrap_err();
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    fs::write(&copy, current).unwrap();
+    case.store.restart();
+    assert!(case.check_gaps_and_refill().len() <= BLOCK_KEYS);
+}
+
+fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::First);
+    let wals = |case: &Case| {
+        let files = case.store.files().into_iter();
+        files.filter(|path| {
+            path.extension()
+                .is_some_and(|kind| kind == "log" || kind == "jnl")
+        })
+    };
+    for (version, keeps_running) in [(3, true), (4, false)] {
+        case.store.restart();
+        case.set(vec![(1, Some(value(1, version)))]).unwrap();
+        assert_ne!(
+            wals(&case)
+                .filter(|wal| fs::remove_file(wal).is_ok())
+                .count(),
+            0
+        );
+        case.set(vec![(2, Some(value(2, version)))]).unwrap();
+        if keeps_running {
+            until("there is a WAL again", || wals(&case).count() > 0);
+            case.set(vec![(3, None)]).unwrap();
+        }
+        case.store.restart();
+        assert_eq!(case.unreadable(), NO_KEYS);
+    }
+}
+
+/// Kills each attempt a little later than the one before, until one has completed.
+fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
+    use std::io::Write as _;
+    if let Some(dir) = env::var_os("STORE_TO_REPAIR") {
+        let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
+        writeln!(std::io::stderr(), "opened").unwrap();
+        engine
+            .reader()
+            .get(Table::Objects, &key(VICTIM))
+            .unwrap_err();
+        return;
+    }
+    let mut case = Case::corrupted(kind, Level::First, Block::Data);
+    case.store.stop();
+    let mut delay = Duration::from_millis(1);
+    loop {
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args(this_test()).env("STORE_TO_REPAIR", case.dir());
+        let mut child = command
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        assert_eq!(lines.next().expect("the store opens").unwrap(), "opened");
+        thread::sleep(delay);
+        child.kill().unwrap();
+        match child.wait().unwrap().code() {
+            Some(code) => break assert_eq!(code, 0),
+            None => delay += delay / 10,
+        }
+    }
+    case.store.restart();
+    case.check_loss_of_one_block();
+}
+
+macro_rules! run_on {
+    ($kind:expr; $($name:ident)*; $($in_child:ident)*) => {
+        $(#[test] fn $name() { super::$name($kind); })*
+        $(#[test] #[ignore = "starts child processes"] fn $in_child() { super::$in_child($kind); })*
+    };
+}
+
+macro_rules! failure_model {
+    ($kind:expr) => {
+        run_on!($kind;
+            corrupt_data_block_becomes_a_gap_and_keeps_newer_writes
+            corrupt_index_block_loses_values_only_within_gaps
+            corrupt_filter_block_loses_nothing;
+            full_disk_rejects_commits_serves_reads_and_recovers
+            full_disk_at_any_step_of_a_repair_loses_nothing_more
+            repair_resumes_when_a_full_disk_has_room
+        );
+    };
+}
+
+macro_rules! real_engine {
+    ($kind:ident) => {
+        failure_model!(Some(crate::EngineKind::$kind));
+        run_on!(Some(crate::EngineKind::$kind);
+            possibly_superseded_records_move_to_the_quarantine
+            several_corrupt_blocks_cost_only_their_own_ranges
+            corrupt_index_below_a_corrupt_block_uncovers_no_old_value
+            compaction_repairs_a_block_that_no_read_has_met
+            own_state_is_restored_only_from_a_current_copy
+            deleted_wal_is_replaced_while_running_or_at_the_stop;
+            kill_at_any_step_of_a_repair_loses_nothing_more
+        );
+    };
+}
+
+mod memory {
+    failure_model!(None);
+}
+
+mod fjall {
+    real_engine!(Fjall);
+}
+
+#[cfg(feature = "rocksdb")]
+mod rocksdb {
+    real_engine!(RocksDb);
+}

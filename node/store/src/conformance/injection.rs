@@ -1,0 +1,272 @@
+//! Injects the same faults into the simulated store and into the files of the real engines.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "tests that corrupt real files, and wait for threads"
+)]
+
+use std::{
+    env, fs,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quorate_core::storage::{
+    Table, Unreadable,
+    gap::Gap,
+    scan::{bucket_of, token_of},
+};
+use rand_pcg::Pcg64Mcg;
+use tempfile::TempDir;
+
+use crate::{
+    Bounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
+    memory::Rot,
+};
+
+/// Where an SSTable is in its tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Level {
+    First,
+    Middle,
+    Last,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Block {
+    Data,
+    Index,
+    Filter,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resource {
+    Bytes,
+    Inodes,
+}
+
+/// A store as the node sees it, with the means to break it.
+pub(super) enum Store {
+    /// The key is that of a corrupt block that no read has met yet.
+    Simulated(Box<MemoryEngine>, Option<Bytes>),
+    Real(Option<DiskEngine>, TempDir),
+}
+
+pub(super) fn options(engine: Option<EngineKind>) -> DiskOptions {
+    DiskOptions {
+        engine,
+        table_bytes: 32 << 10,
+        disk_reserve_bytes: 0,
+        disk_low_bytes: 0,
+        ..DiskOptions::default()
+    }
+}
+
+pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let limit = Instant::now() + Duration::from_mins(2);
+    while !is_so() {
+        assert!(Instant::now() < limit, "{what}: never");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Compacts the whole store, and returns the error if that fails.
+pub(crate) fn compact(engine: &DiskEngine) -> Option<String> {
+    let wish = engine.reader.compaction().fulfilled + 1;
+    engine.reader.compact(wish);
+    until("the compaction ends", || {
+        engine.reader.compaction().fulfilled == wish
+    });
+    engine.reader.compaction().failure
+}
+
+pub(crate) fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
+    (0..bytes.len()).find(|at| bytes[*at] == pattern[0] && bytes[*at..].starts_with(pattern))
+}
+
+impl Store {
+    /// Creates a store on this engine, or a simulated one.
+    pub(super) fn new(kind: Option<EngineKind>) -> Self {
+        if kind.is_none() {
+            return Self::Simulated(Box::default(), None);
+        }
+        let dir = TempDir::new().unwrap();
+        Self::Real(
+            Some(DiskEngine::open(dir.path(), options(kind)).unwrap().0),
+            dir,
+        )
+    }
+
+    /// Returns the engine, unless the store is simulated or stopped.
+    pub(super) fn real(&self) -> Option<&DiskEngine> {
+        match self {
+            Self::Simulated(..) => None,
+            Self::Real(engine, _) => engine.as_ref(),
+        }
+    }
+
+    pub(super) fn engine(&mut self) -> &mut dyn Engine {
+        match self {
+            Self::Simulated(engine, _) => &mut **engine,
+            Self::Real(engine, _) => engine.as_mut().unwrap(),
+        }
+    }
+
+    /// The simulator has a fault for each state of a corrupt block: an unreadable key until the block can
+    /// be repaired, and a lost block afterwards.
+    fn repair_if_simulated(&mut self) {
+        if let Self::Simulated(engine, corrupt) = self
+            && engine.commit(&[], crate::Persist::Now).is_ok()
+            && let Some(key) = corrupt.take()
+        {
+            engine.lose_block(Gap {
+                bucket: Some(bucket_of(&key)),
+                ..Gap::new(token_of(&key), token_of(&key))
+            });
+        }
+    }
+
+    pub(super) fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+        self.repair_if_simulated();
+        match self.real() {
+            Some(engine) => engine.reader().get(table, key),
+            None => self.engine().get(table, key),
+        }
+    }
+
+    pub(super) fn scan(&mut self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+        self.repair_if_simulated();
+        match self.real() {
+            Some(engine) => engine.reader().scan(table, bounds),
+            None => self.engine().scan(table, bounds),
+        }
+    }
+
+    pub(super) fn gaps(&self) -> Vec<Gap> {
+        match self {
+            Self::Simulated(engine, _) => engine.gaps().collect(),
+            Self::Real(engine, _) => engine.as_ref().unwrap().reader.gaps(),
+        }
+    }
+
+    pub(super) fn stop(&mut self) {
+        match self {
+            Self::Simulated(engine, _) => engine.kill(),
+            Self::Real(engine, _) => *engine = None,
+        }
+    }
+
+    /// Starts the store again. It must keep its identity.
+    pub(super) fn restart(&mut self) {
+        self.stop();
+        let opened = match self {
+            Self::Simulated(engine, _) => engine.reopen(),
+            Self::Real(slot, dir) => {
+                let (engine, opened) = DiskEngine::open(dir.path(), options(None)).unwrap();
+                *slot = Some(engine);
+                opened
+            }
+        };
+        assert_eq!((opened.amnesia, opened.refused), (None, None));
+    }
+
+    /// Moves the latest commits into SSTables at `level`, so that they have no other copy.
+    pub(super) fn flush_to(&mut self, level: Level) {
+        self.engine().flush().unwrap();
+        let Some(engine) = self.real() else { return };
+        #[cfg(feature = "rocksdb")]
+        if engine.reader.engine() == EngineKind::RocksDb {
+            return crate::rocks::tests::flush_to(engine, level);
+        }
+        crate::fjall::maintenance_tests::flush_to(engine, level);
+    }
+
+    /// Returns the engine's files, in the order of their names.
+    pub(super) fn files(&self) -> Vec<PathBuf> {
+        let Self::Real(_, dir) = self else {
+            return Vec::new();
+        };
+        let folders =
+            ["engine", "engine/keyspaces/1/tables"].map(|name| fs::read_dir(dir.path().join(name)));
+        let mut files: Vec<_> = folders
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.unwrap().path())
+            .collect();
+        files.sort();
+        files
+    }
+
+    /// Stops the store, and flips a bit in a block that leads to this incompressible value.
+    pub(super) fn corrupt(&mut self, key: &Bytes, value: &[u8], block: Block) {
+        self.stop();
+        if let Self::Simulated(engine, corrupt) = self {
+            if block != Block::Filter {
+                assert!(engine.rot_key(
+                    &mut Pcg64Mcg::new(1),
+                    Table::Objects,
+                    key,
+                    Rot::Unreadable
+                ));
+                *corrupt = Some(key.clone());
+            }
+            return;
+        }
+        // fjall would replay flushed commits too, until it has begun its next journal.
+        for journal in self.files().iter().filter(|path| path.extension().is_some_and(|kind| kind == "jnl")) {
+            fs::write(journal, "").unwrap();
+        }
+        let is_rocks = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");
+        let is_table =
+            |path: &PathBuf| is_rocks(path) || path.parent().unwrap().ends_with("tables");
+        let mut flipped = 0;
+        for path in self.files().into_iter().filter(is_table) {
+            let bytes = fs::read(&path).unwrap();
+            let Some(data) = find(&bytes, &value[100..132]) else {
+                continue;
+            };
+            let at = match block {
+                Block::Data => data,
+                #[cfg(feature = "rocksdb")]
+                _ if is_rocks(&path) => crate::rocks::tests::offset_in(&bytes, block),
+                Block::Index | Block::Filter => {
+                    crate::fjall::maintenance_tests::offset_in(&path, block)
+                }
+            };
+            let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+            file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+            flipped += 1;
+        }
+        assert_ne!(flipped, 0, "the value is in no SSTable");
+    }
+
+    /// Fills the [small disk](super::child::small_disk) until only `left` bytes or inodes are free.
+    pub(super) fn fill_disk(&mut self, resource: Resource, left: u64) {
+        if let Self::Simulated(engine, _) = self {
+            return engine.set_full(left == 0);
+        }
+        let ballast = env::temp_dir().join("ballast");
+        fs::create_dir(&ballast).unwrap();
+        let file = |number: u64| ballast.join(number.to_string());
+        if resource == Resource::Bytes {
+            let bytes = usize::try_from(free_bytes(&ballast).unwrap() - left).unwrap();
+            // The store may have taken some of the space meanwhile.
+            fs::write(file(0), vec![0; bytes]).ok();
+        } else {
+            (0..u64::MAX)
+                .try_for_each(|number| fs::write(file(number), ""))
+                .unwrap_err();
+            (0..left).for_each(|number| fs::remove_file(file(number)).unwrap());
+        }
+    }
+
+    pub(super) fn free_disk(&mut self) {
+        match self {
+            Self::Simulated(engine, _) => engine.set_full(false),
+            Self::Real(..) => fs::remove_dir_all(env::temp_dir().join("ballast")).unwrap(),
+        }
+    }
+}

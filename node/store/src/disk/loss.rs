@@ -1,0 +1,190 @@
+//! Decides what a store writes when it drops the unreadable key ranges of an SSTable.
+//!
+//! The keys in a corrupt block are unknown, and the block may have overwritten or deleted rows in older
+//! SSTables. Both engines therefore make the following changes, no later than they drop the block:
+//!
+//! | lost | change |
+//! |---|---|
+//! | records | a gap is opened, and possibly superseded records move to the quarantine |
+//! | pieces | a gap is opened for their records, which read as corrupt until they are refilled |
+//! | hints | possibly superseded hints are emptied, so that the node counts them as lost |
+//! | the node's own state | it is restored from the writer's copy |
+//! | Merkle hashes | their seal is deleted |
+//! | other derived rows | a gap without records is opened, because any gap makes the node rebuild them |
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a quarantined record has a timestamp"
+)]
+
+use std::{collections::BTreeSet, path::Path, time::SystemTime};
+
+use bytes::Bytes;
+use quorate_core::storage::{
+    BucketId, SEAL_KEY, Table, Write,
+    gap::Gap,
+    pieces,
+    quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
+    scan::token_of,
+};
+use quorate_wire::QuarantineReason;
+
+use super::{
+    adapter::View,
+    layout::{self, KeyRange, engine_key, store_key, table_of},
+    maintenance::RepairError,
+    writer::Writer,
+};
+
+/// Marks a loss of derived rows. No bucket has this id, so there is nothing to refill.
+const GAP_WITHOUT_RECORDS: Gap = Gap {
+    bucket: Some(BucketId(u64::MAX)),
+    ..Gap::new(0, 0)
+};
+
+/// Returns the writes that withdraw an older row, which a corrupt block may have overwritten or deleted.
+/// `view` supplies the pieces of a record.
+pub(crate) fn withdraw(view: &dyn View, full_key: &[u8], value: &Bytes) -> Vec<Write> {
+    let Some(table) = table_of(full_key) else {
+        return Vec::new();
+    };
+    let key = Bytes::copy_from_slice(store_key(full_key));
+    match table {
+        Table::Objects => quarantine_record(view, &key, value)
+            .unwrap_or_else(|| vec![Write::Delete { table, key }]),
+        Table::Hints => vec![Write::Put {
+            table,
+            key,
+            value: Bytes::new(),
+        }],
+        // Pieces and quarantined records are never overwritten, so they cannot be outdated.
+        Table::Pieces => Vec::new(),
+        Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
+        Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::Due => {
+            vec![Write::Delete { table, key }]
+        }
+    }
+}
+
+/// Returns the writes that move a record to the quarantine, or `None` if some of its pieces are gone.
+fn quarantine_record(view: &dyn View, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
+    let mut record = head.to_vec();
+    for piece in pieces::keys(key, head) {
+        record.extend(view.get(&engine_key(Table::Pieces, &piece)).ok()??);
+    }
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
+    let reason = QuarantineReason::Lossy;
+    let writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    (!writes.is_empty()).then_some(writes)
+}
+
+/// Returns the writes that record the loss of these key ranges. Apply them after those of [`withdraw`].
+/// `corrupt` reads the store while it still has the corrupt blocks.
+///
+/// # Errors
+///
+/// If the node's own state is affected, and the writer has no copy of it.
+pub(crate) fn record(
+    writer: &Writer,
+    corrupt: &dyn View,
+    lost: &[KeyRange],
+) -> Result<Vec<Write>, RepairError> {
+    let buckets = writer.known_buckets();
+    let mut writes = Vec::new();
+    let mut gaps = BTreeSet::new();
+    for range in lost {
+        for table in Table::ALL {
+            let Some(range) = layout::within_prefix(range, &[table as u8]) else {
+                continue;
+            };
+            match table {
+                Table::Objects => gaps.extend(layout::record_gaps(&range, buckets.as_deref())),
+                Table::Pieces => gaps.extend(piece_gaps(corrupt, &range, buckets.as_deref())),
+                Table::Meta => writes.extend(restore_own_state(writer, corrupt, &range)?),
+                Table::Hints => {}
+                Table::Trees => writes.push(Write::Delete {
+                    table,
+                    key: SEAL_KEY.into(),
+                }),
+                Table::Index | Table::Feed | Table::Due => gaps.extend([GAP_WITHOUT_RECORDS]),
+            }
+        }
+    }
+    let gaps = gaps
+        .into_iter()
+        .flat_map(|gap| gap.distinct_from(&writer.earlier_gaps));
+    writes.extend(gaps.map(Gap::open));
+    Ok(writes)
+}
+
+/// Returns the gaps that cover the records whose pieces were in the range `lost`.
+fn piece_gaps(corrupt: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+    let tokens = layout::tokens_after_prefix(lost, &[Table::Pieces as u8]);
+    let Some(buckets) = buckets else {
+        return vec![tokens];
+    };
+    let is_lost = |piece: Bytes| {
+        let key = engine_key(Table::Pieces, &piece);
+        lost.contains(&key) && corrupt.get(&key).is_err()
+    };
+    let gap_in = |bucket: BucketId| {
+        let widest = Gap {
+            bucket: Some(bucket),
+            ..tokens
+        };
+        let mut gap = None;
+        for entry in corrupt.range(layout::records_in(bucket, tokens), false) {
+            let Ok((key, head)) = entry else {
+                return Some(widest);
+            };
+            let key = store_key(&key);
+            if pieces::keys(key, &head).any(is_lost) {
+                let first = token_of(key);
+                gap.get_or_insert(Gap { first, ..widest }).last = first;
+            }
+        }
+        gap
+    };
+    buckets.iter().copied().filter_map(gap_in).collect()
+}
+
+/// Returns the writes that restore the unreadable rows of the `Meta` table in the range `lost`.
+fn restore_own_state(
+    writer: &Writer,
+    corrupt: &dyn View,
+    lost: &KeyRange,
+) -> Result<Vec<Write>, RepairError> {
+    let table = Table::Meta;
+    if engine_key(table, QUARANTINE_PREFIX) <= lost.start
+        && lost.end <= engine_key(table, QUARANTINE_END)
+    {
+        return Ok(Vec::new());
+    }
+    let Some(meta) = &writer.meta else {
+        let reason =
+            "a block with the node's own state is unreadable, and there is no current copy";
+        return Err(RepairError::Unrepairable(reason.to_owned()));
+    };
+    // At startup, a readable row may be newer than the copy.
+    let unreadable = meta.iter().filter(|(key, _)| {
+        let key = engine_key(table, key);
+        lost.contains(&key) && corrupt.get(&key).is_err()
+    });
+    let put = |(key, value): (&Bytes, &Bytes)| Write::Put {
+        table,
+        key: key.clone(),
+        value: value.clone(),
+    };
+    Ok(unreadable.map(put).collect())
+}
+
+/// Logs that a corrupt SSTable has been replaced, and where the original is kept.
+pub(crate) fn log_repair(file: &Path, kept: &Path, lost_ranges: usize) {
+    tracing::error!(
+        file = %file.display(),
+        kept = %kept.display(),
+        lost_ranges,
+        "a store file was corrupt and has been replaced by its readable parts; the node fetches any lost \
+         records from the other replicas. The disk may be failing"
+    );
+}

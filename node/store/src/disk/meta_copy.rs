@@ -1,0 +1,27 @@
+//! A copy of the node's own state, in a file outside the engine.
+//!
+//! No other replica has this state. Without the copy, a corrupt block that is found at startup could cost the
+//! node its identity, and with it all its data. The file is not synced: the [mark](crate::mark) holds its
+//! hash for as long as it is current, so a torn or outdated copy is ignored.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use bytes::Bytes;
+use quorate_core::storage::BucketId;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The rows of the `Meta` table, without quarantined records.
+pub(super) type Rows = BTreeMap<Bytes, Bytes>;
+
+/// Writes the rows and the buckets that have records. Returns the file's hash, or `None` after an error.
+pub(super) fn save(path: &Path, rows: &Rows, buckets: &[BucketId]) -> Option<u64> {
+    let bytes = rmp_serde::to_vec(&(rows, buckets)).ok()?;
+    fs::write(path, &bytes).ok()?;
+    Some(xxh3_64(&bytes))
+}
+
+/// Reads what [`save`] has written. Returns `None` unless the file has this hash.
+pub(super) fn load(path: &Path, hash: u64) -> Option<(Rows, Vec<BucketId>)> {
+    let bytes = fs::read(path).ok().filter(|bytes| xxh3_64(bytes) == hash)?;
+    rmp_serde::from_slice(&bytes).ok()
+}

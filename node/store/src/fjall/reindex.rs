@@ -1,0 +1,105 @@
+//! Rebuilds the index and the Bloom filter of an SSTable that does not open.
+//!
+//! fjall reads some of those blocks when it opens the database, and fails if one is corrupt. They are derived
+//! from the data blocks, so nothing is lost.
+
+use std::{fs, io::BufRead as _, path::Path, sync::Arc};
+
+use fjall::{Database, Keyspace};
+use lsm_tree::{
+    Cache, Checksum, CompressionType, Table,
+    table::{Block, Scanner},
+};
+
+use super::{
+    database::{self, is_damage},
+    draft::{Draft, Shape},
+};
+use crate::{directory::Directory, disk::loss, options::DiskOptions};
+
+/// Like [`database::open`], but repairs the indexes and filters that prevent it.
+pub(super) fn open(
+    directory: &Directory,
+    options: DiskOptions,
+    workers: usize,
+) -> Option<fjall::Result<(Database, Keyspace)>> {
+    let engine = directory.engine();
+    let error = match database::open(&engine, options, workers)? {
+        Err(error) if is_damage(&error) => error,
+        opened => return Some(opened),
+    };
+    let entries = |dir| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let tables =
+        entries(engine.join("keyspaces")).flat_map(|keyspace| entries(keyspace.join("tables")));
+    let mut has_repaired = false;
+    for table in tables.filter(|table| !opens(table)) {
+        match reindex(directory, &table).map_err(fjall::Error::Storage) {
+            Ok(()) => has_repaired = true,
+            // A crash leaves unfinished SSTables, which the database does not need.
+            Err(error) if is_damage(&error) => {}
+            Err(error) => return Some(Err(error)),
+        }
+    }
+    if has_repaired {
+        database::open(&engine, options, workers)
+    } else {
+        Some(Err(error))
+    }
+}
+
+fn opens(table: &Path) -> bool {
+    let cache = Arc::new(Cache::with_capacity_bytes(0));
+    Table::recover(
+        table.to_owned(),
+        Checksum::from_raw(0),
+        0,
+        0,
+        cache,
+        None,
+        true,
+        true,
+    )
+    .is_ok()
+}
+
+/// Replaces an SSTable by one that is built from its data blocks. Fails unless all of those are readable.
+fn reindex(directory: &Directory, table: &Path) -> lsm_tree::Result<()> {
+    let id = table
+        .file_name()
+        .and_then(|name| name.to_str()?.parse().ok());
+    let sections = sfa::Reader::new(table)?;
+    let (id, data) = id
+        .zip(sections.toc().section(b"data"))
+        .ok_or(lsm_tree::Error::Unrecoverable)?;
+    let count_blocks = |compression| {
+        let mut reader = data.buf_reader(table)?;
+        let mut blocks = 0;
+        while !reader.fill_buf()?.is_empty() {
+            Block::from_reader(&mut reader, compression)?;
+            blocks += 1;
+        }
+        Ok((compression, blocks))
+    };
+    let (compression, blocks) = match count_blocks(CompressionType::Lz4) {
+        Err(lsm_tree::Error::Decompress(_)) => count_blocks(CompressionType::None)?,
+        counted => counted?,
+    };
+    let is_partitioned = sections.toc().section(b"index").is_some();
+    let shape = Shape {
+        id,
+        compression,
+        is_partitioned,
+    };
+    let entries = Scanner::new(table, blocks, compression, 0)?;
+    let draft = Draft::write_as(&directory.drafts(), table, shape, entries)?;
+    let kept = directory.keep_corrupt_table(table)?;
+    draft.install()?;
+    loss::log_repair(table, &kept, 0);
+    Ok(())
+}

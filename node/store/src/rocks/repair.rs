@@ -1,0 +1,402 @@
+//! Removes corrupt SSTables from the database, and keeps everything in them that is readable.
+//!
+//! 1. The database is reopened read-only. It serves reads, while commits wait.
+//! 2. A *draft* of the database is made from hard links, without the corrupt files.
+//! 3. The two are compared over the key ranges of those files, and the differences are written to the draft.
+//!    This restores the files' readable values and deletions.
+//! 4. The [loss] of the unreadable ranges is recorded in the draft.
+//! 5. The draft replaces the database, atomically.
+//!
+//! A crash or a full disk before the last step leaves the database unchanged. A repair writes about as much
+//! as the corrupt files held, and reads their key ranges twice. In level 0, that is nearly the whole store.
+
+use std::{fs, mem, path::Path};
+
+use quorate_core::{model::key::successor, storage::Write};
+use rocksdb::{DB, LiveFile, WriteBatch};
+
+use super::{
+    adapter::Rocks,
+    database::{COUNTER_KEY, Database},
+    fault::{Fault, table_in},
+    manifest,
+    readable::{self, Part},
+    settings,
+};
+use crate::{
+    directory::free_bytes,
+    disk::{
+        adapter::{Entries, Entry, ReadError, View as _},
+        layout::{KeyRange, SEQUENCE_KEY, engine_key},
+        loss,
+        maintenance::RepairError,
+        sectors::has_bad_sector,
+        writer::{SharedWriter, Writer},
+    },
+    options::MIB,
+};
+
+/// The draft is written in batches of this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// A repair withdraws at most this many SSTables' worth of older rows. A file in level 0 that is entirely
+/// unreadable casts doubt on nearly all rows, and the node is then better rebuilt.
+const WITHDRAWN_TABLES_MAX: u64 = 32;
+/// A long repair logs its progress after every so many rows.
+const PROGRESS_ROWS: u64 = 5_000_000;
+
+/// Repairs the SSTable that `error` names, and any others that turn out to be corrupt. Afterwards, the
+/// database is writable again.
+pub(super) fn repair(rocks: &Rocks, writer: &SharedWriter, error: &str) -> Result<(), RepairError> {
+    let mut repair = Repair {
+        rocks,
+        files: Vec::new(),
+    };
+    if matches!(rocks.database(), Database::Closed) {
+        rocks.reopen_read_only()?;
+    }
+    let is_confirmed = repair.add_file(error)?;
+    let is_named = table_in(error).is_some();
+    if is_named && !is_confirmed && rocks.check_background().is_ok() {
+        return Ok(());
+    }
+    let needed: u64 = repair.files.iter().map(|file| file.size as u64).sum();
+    if free_bytes(&rocks.dir)? < needed + MIB {
+        return Err(RepairError::NoSpace);
+    }
+    tracing::warn!(error, "repairing the store; its writes wait meanwhile");
+    let mut writer = writer.lock();
+    rocks.queue.check_running()?;
+    let outcome = rocks.stalls.during(|| repair.run(&mut writer, is_named));
+    if outcome.is_err() {
+        // Deletes may free the space that the next attempt needs. That attempt also meets any error again.
+        let _ = writer.directory.remove_drafts();
+        let _ = rocks.reopen();
+    }
+    writer.save_meta()?;
+    outcome
+}
+
+struct Repair<'a> {
+    rocks: &'a Rocks,
+    /// The SSTables to remove.
+    files: Vec<LiveFile>,
+}
+
+/// Why an attempt at a repair has ended early.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+enum Interruption {
+    /// The error may reveal a further corrupt file.
+    Read(#[from] ReadError),
+    Repair(#[from] RepairError),
+}
+
+impl Repair<'_> {
+    /// Makes attempts until one finds no further corrupt file. Unless `is_named`, first searches for one.
+    fn run(&mut self, writer: &mut Writer, is_named: bool) -> Result<(), RepairError> {
+        self.rocks.reopen_read_only()?;
+        // A compaction may have moved or removed the file before the database closed.
+        let mut names: Vec<_> = self.files.drain(..).map(|file| file.name).collect();
+        names.extend(
+            self.rocks
+                .database()
+                .incomplete_tables()?
+                .into_iter()
+                .map(|file| file.name),
+        );
+        self.files = self.rocks.database().tables()?;
+        self.files.retain(|file| names.contains(&file.name));
+        let mut must_search = !is_named;
+        loop {
+            match self.attempt(writer, mem::take(&mut must_search)) {
+                Ok(()) => return Ok(()),
+                Err(Interruption::Read(error)) if self.add_file(&error.to_string())? => {}
+                Err(Interruption::Read(error)) => return Err(error.into()),
+                Err(Interruption::Repair(error)) => return Err(error),
+            }
+        }
+    }
+
+    fn attempt(&mut self, writer: &mut Writer, must_search: bool) -> Result<(), Interruption> {
+        if must_search {
+            let all = Vec::new()..vec![u8::MAX];
+            self.rocks
+                .database()
+                .range(all, false)
+                .try_for_each(|entry| entry.map(drop))?;
+        }
+        if !self.files.is_empty() {
+            let (writes, lost_ranges) = self.write_draft(writer)?;
+            self.install(writer, &writes, lost_ranges)?;
+        }
+        Ok(self.rocks.reopen()?)
+    }
+
+    /// Adds the SSTable that `error` names. Returns false if that is no further corrupt file.
+    fn add_file(&mut self, error: &str) -> Result<bool, RepairError> {
+        let mut tables = self.rocks.database().tables()?.into_iter();
+        let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in(error)) else {
+            return Ok(false);
+        };
+        let is_corrupt = !self.files.iter().any(|known| known.name == file.name)
+            && match Fault::of(error) {
+                Fault::Corrupt => true,
+                Fault::BadSector => {
+                    has_bad_sector(&self.rocks.dir, &self.rocks.engine.join(&file.name))?
+                }
+                Fault::NoSpace | Fault::Other => false,
+            };
+        self.files.extend(is_corrupt.then_some(file));
+        Ok(is_corrupt)
+    }
+
+    /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
+    fn expect_loss(&self, error: ReadError) -> Result<(), ReadError> {
+        let message = error.to_string();
+        let is_known = self
+            .files
+            .iter()
+            .any(|file| Some(&file.name[..]) == table_in(&message));
+        let is_loss = is_known && Fault::of(&message).needs_repair();
+        is_loss.then_some(()).ok_or(error)
+    }
+
+    /// Returns the key ranges of the corrupt files, in ascending order and without overlaps.
+    fn key_ranges(&self) -> Vec<KeyRange> {
+        let range_of = |file: &LiveFile| {
+            let last = file.end_key.as_deref().unwrap_or(&[u8::MAX]);
+            file.start_key.clone().unwrap_or_default()..successor(last).into()
+        };
+        let ranges: Vec<KeyRange> = self.files.iter().map(range_of).collect();
+        let mut bounds: Vec<_> = ranges
+            .iter()
+            .flat_map(|range| [&range.start, &range.end])
+            .collect();
+        bounds.sort();
+        let parts = bounds
+            .windows(2)
+            .map(|pair| pair[0].clone()..pair[1].clone());
+        parts
+            .filter(|part| ranges.iter().any(|range| range.contains(&part.start)))
+            .collect()
+    }
+
+    /// Writes a complete and durable draft. Returns the writes that record the loss, and the number of lost
+    /// key ranges.
+    fn write_draft(&self, writer: &Writer) -> Result<(Vec<Write>, usize), Interruption> {
+        let path = writer.directory.drafts();
+        let linked = writer
+            .directory
+            .remove_drafts()
+            .and_then(|()| self.link_files(&path));
+        linked.map_err(RepairError::from)?;
+        let corrupt = self.rocks.database();
+        let database = self.open_draft(&path)?;
+        let mut draft = Draft {
+            database: &database,
+            batch: WriteBatch::new(),
+            withdrawn_bytes: 0,
+        };
+        // An iterator sees no later writes, so none of these meets the rows that move to the quarantine.
+        let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
+        let ranges: Vec<_> = self.key_ranges().into_iter().map(with_rows).collect();
+        let mut lost = Vec::new();
+        for (range, remaining) in ranges {
+            self.compare(&corrupt, range, remaining, &mut draft, &mut lost)?;
+        }
+        let lost = self.confirm(&corrupt, lost)?;
+        let writes = loss::record(writer, &corrupt, &lost)?;
+        draft.apply(&writes)?;
+        for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
+            if lost.iter().any(|range| range.contains(&key.to_vec())) {
+                draft.set(key, Some(&self.rocks.sequence().to_le_bytes()))?;
+            }
+        }
+        draft.finish()?;
+        Ok((writes, lost.len()))
+    }
+
+    /// Fills the folder `draft` with a database that lacks the corrupt files.
+    fn link_files(&self, draft: &Path) -> std::io::Result<()> {
+        fs::create_dir(draft)?;
+        for entry in fs::read_dir(&self.rocks.engine)? {
+            let entry = entry?;
+            let (name, from) = (entry.file_name(), entry.path());
+            if !entry.file_type()?.is_file() || self.files.iter().any(|file| *file.name == name) {
+                continue;
+            }
+            if from.extension().is_some_and(|extension| extension == "sst") {
+                fs::hard_link(from, draft.join(name))?;
+            } else {
+                fs::copy(from, draft.join(name))?;
+            }
+        }
+        manifest::remove_tables(draft, &self.files)
+    }
+
+    fn open_draft(&self, path: &Path) -> Result<Database, ReadError> {
+        let mut settings = settings::derive(self.rocks.options)?;
+        settings.create_if_missing(false);
+        settings.set_disable_auto_compactions(true);
+        Ok(Database::Writable(DB::open(&settings, path)?.into()))
+    }
+
+    /// Makes the draft equal to the corrupt database in `range`, and adds the unreadable parts to `lost`.
+    /// `remaining` has the rows that the draft has there without the corrupt files.
+    fn compare(
+        &self,
+        corrupt: &Database,
+        range: KeyRange,
+        remaining: Entries<'_>,
+        draft: &mut Draft<'_>,
+        lost: &mut Vec<KeyRange>,
+    ) -> Result<(), Interruption> {
+        let mut remaining = remaining.peekable();
+        let mut next_before = |end: &[u8]| {
+            remaining
+                .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
+                .transpose()
+        };
+        for (rows, part) in (1..u64::MAX).zip(readable::parts(corrupt, range.clone())) {
+            self.rocks.queue.check_running()?;
+            if rows.is_multiple_of(PROGRESS_ROWS) {
+                tracing::info!(rows, "still repairing the store");
+            }
+            match part {
+                Part::Row((key, value)) => {
+                    while let Some((deleted, _)) = next_before(&key)? {
+                        draft.set(&deleted, None)?;
+                    }
+                    if next_before(&successor(&key))?.is_none_or(|(_, other)| other != value) {
+                        draft.set(&key, Some(&value))?;
+                    }
+                }
+                Part::Unreadable(block, error) => {
+                    self.expect_loss(error)?;
+                    while let Some(row) = next_before(&block.end)? {
+                        self.keep_if_current(corrupt, &row, draft)?;
+                    }
+                    lost.push(block);
+                }
+            }
+        }
+        while let Some((deleted, _)) = next_before(&range.end)? {
+            draft.set(&deleted, None)?;
+        }
+        Ok(())
+    }
+
+    /// Decides about a row that another file has in the key range of a corrupt block. A lookup avoids the
+    /// block if the row is newer, or if the Bloom filter shows that the block lacks the key.
+    fn keep_if_current(
+        &self,
+        corrupt: &Database,
+        (key, value): &Entry,
+        draft: &mut Draft<'_>,
+    ) -> Result<(), Interruption> {
+        match corrupt.get(key) {
+            Ok(current) if current.as_ref() == Some(value) => {}
+            Ok(current) => draft.set(key, current.as_deref())?,
+            Err(error) => {
+                self.expect_loss(error)?;
+                let writes = loss::withdraw(draft.database, key, value);
+                draft.withdrawn_bytes += writes.iter().map(Write::bytes).sum::<usize>() as u64;
+                if draft.withdrawn_bytes > WITHDRAWN_TABLES_MAX * self.rocks.options.table_bytes {
+                    let reason =
+                        "an unreadable SSTable may have superseded a large part of the store";
+                    return Err(RepairError::Unrepairable(reason.to_owned()).into());
+                }
+                draft.apply(&writes)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no block has failed only because of a transient error, and joins adjacent blocks.
+    fn confirm(
+        &self,
+        corrupt: &Database,
+        blocks: Vec<KeyRange>,
+    ) -> Result<Vec<KeyRange>, Interruption> {
+        let transient = || RepairError::Io("a block that had failed is readable again".to_owned());
+        let mut lost: Vec<KeyRange> = Vec::new();
+        for block in blocks {
+            self.expect_loss(readable::seek_error(corrupt, block.clone()).ok_or_else(transient)?)?;
+            match lost.last_mut() {
+                Some(previous) if previous.end == block.start => previous.end = block.end,
+                Some(_) | None => lost.push(block),
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Replaces the database by the draft, which has recorded the loss with `writes`.
+    fn install(
+        &mut self,
+        writer: &mut Writer,
+        writes: &[Write],
+        lost_ranges: usize,
+    ) -> Result<(), RepairError> {
+        let mut kept = Vec::new();
+        for file in mem::take(&mut self.files) {
+            let path = self.rocks.engine.join(file.name);
+            kept.push((writer.directory.keep_corrupt_table(&path)?, path));
+        }
+        self.rocks.close_database();
+        // Reads must know of the gaps before they can find a key absent.
+        let replaced = writer
+            .adopt(writes)
+            .and_then(|()| writer.directory.replace_engine_by_draft());
+        // It is unknown which database is in place now, so only a restart can go on.
+        replaced.map_err(|error| self.rocks.queue.fail("a repair", &error))?;
+        for (kept, path) in kept {
+            loss::log_repair(&path, &kept, lost_ranges);
+        }
+        Ok(())
+    }
+}
+
+/// Writes to the draft. It needs no WAL, because an unfinished draft is discarded.
+struct Draft<'a> {
+    database: &'a Database,
+    batch: WriteBatch,
+    withdrawn_bytes: u64,
+}
+
+impl Draft<'_> {
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
+        match value {
+            Some(value) => self.batch.put(key, value),
+            None => self.batch.delete(key),
+        }
+        if self.batch.size_in_bytes() >= BATCH_BYTES {
+            self.database
+                .db()?
+                .write_without_wal(mem::take(&mut self.batch))?;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, writes: &[Write]) -> Result<(), ReadError> {
+        writes.iter().try_for_each(|write| match write {
+            Write::Put { table, key, value } => self.set(&engine_key(*table, key), Some(value)),
+            Write::Delete { table, key } => self.set(&engine_key(*table, key), None),
+        })
+    }
+
+    fn finish(self) -> Result<(), ReadError> {
+        let db = self.database.db()?;
+        db.write_without_wal(self.batch)?;
+        Ok(db.flush()?)
+    }
+}
+
+impl From<ReadError> for RepairError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Corrupt(reason) => Self::Unrepairable(reason),
+            ReadError::Io(reason) if Fault::of(&reason) == Fault::NoSpace => Self::NoSpace,
+            ReadError::Io(reason) => Self::Io(reason),
+        }
+    }
+}
