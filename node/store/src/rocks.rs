@@ -61,7 +61,7 @@ pub(crate) fn open(
     let rocks = Arc::new(Rocks::new(directory, options, sequence));
     match finding.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
-        Err(error) if fault::is_repairable(&error) => drop(rocks.queue.suspect(&[], &error)),
+        Err(error) if fault::needs_repair(&error) => drop(rocks.queue.suspect(&[], &error)),
         Err(error) => return Err(not_started(error)),
     }
     Ok(Started {
@@ -96,7 +96,7 @@ fn inspect(
         .first()
         .map(|file| ReadError::Corrupt(format!("Corruption: missing or truncated: {}", file.name)));
     let mut read_or = |key: &[u8], assumed| match read_number(&database, key) {
-        Err(error) if fault::is_repairable(&error) => {
+        Err(error) if fault::needs_repair(&error) => {
             finding.get_or_insert(error);
             Ok(assumed)
         }

@@ -216,7 +216,11 @@ impl Store {
             return;
         }
         // fjall would replay flushed commits too, until it has begun its next journal.
-        for journal in self.files().iter().filter(|path| path.extension().is_some_and(|kind| kind == "jnl")) {
+        for journal in self
+            .files()
+            .iter()
+            .filter(|path| path.extension().is_some_and(|kind| kind == "jnl"))
+        {
             fs::write(journal, "").unwrap();
         }
         let is_rocks = |path: &Path| path.extension().is_some_and(|kind| kind == "sst");

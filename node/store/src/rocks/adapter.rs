@@ -15,7 +15,7 @@ use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
 
 use super::{
     database::{COUNTER_KEY, Database},
-    fault::Fault,
+    fault::{self, Fault},
     garbage::Garbage,
 };
 use crate::{
@@ -259,7 +259,7 @@ impl Adapter for Rocks {
     }
 
     fn needs_repair(&self, error: &ReadError) -> bool {
-        Fault::of(&error.to_string()).needs_repair()
+        fault::needs_repair(error)
     }
 
     fn write(&self, batch: &Batch<'_>, persist: Persist) -> Result<(), Halt> {

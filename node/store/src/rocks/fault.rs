@@ -42,16 +42,14 @@ impl Fault {
             Self::Other
         }
     }
-
-    pub(super) const fn needs_repair(self) -> bool {
-        matches!(self, Self::Corrupt | Self::BadSector)
-    }
 }
 
-/// Returns whether the error blames one SSTable, so that the rest of the database may be intact.
-pub(super) fn is_repairable(error: &ReadError) -> bool {
-    let message = error.to_string();
-    Fault::of(&message).needs_repair() && table_in(&message).is_some()
+/// Returns whether the error may be due to a corrupt SSTable or a bad sector.
+pub(super) fn needs_repair(error: &ReadError) -> bool {
+    matches!(
+        Fault::of(&error.to_string()),
+        Fault::Corrupt | Fault::BadSector
+    )
 }
 
 impl From<rocksdb::Error> for ReadError {

@@ -18,7 +18,7 @@ use rocksdb::{DB, LiveFile, WriteBatch};
 use super::{
     adapter::Rocks,
     database::{COUNTER_KEY, Database},
-    fault::{Fault, table_in},
+    fault::{Fault, needs_repair, table_in},
     manifest,
     readable::{self, Part},
     settings,
@@ -50,13 +50,13 @@ pub(super) fn repair(rocks: &Rocks, writer: &SharedWriter, error: &str) -> Resul
     let mut repair = Repair {
         rocks,
         files: Vec::new(),
+        nameless_errors: Vec::new(),
     };
     if matches!(rocks.database(), Database::Closed) {
         rocks.reopen_read_only()?;
     }
     let is_confirmed = repair.add_file(error)?;
-    let is_named = table_in(error).is_some();
-    if is_named && !is_confirmed && rocks.check_background().is_ok() {
+    if table_in(error).is_some() && !is_confirmed && rocks.check_background().is_ok() {
         return Ok(());
     }
     let needed: u64 = repair.files.iter().map(|file| file.size as u64).sum();
@@ -66,10 +66,11 @@ pub(super) fn repair(rocks: &Rocks, writer: &SharedWriter, error: &str) -> Resul
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
     rocks.queue.check_running()?;
-    let outcome = rocks.stalls.during(|| repair.run(&mut writer, is_named));
+    let outcome = rocks.stalls.during(|| repair.run(&mut writer, error));
+    // A draft that is left over only wastes space until the next repair or start.
+    let _ = writer.directory.remove_drafts();
     if outcome.is_err() {
         // Deletes may free the space that the next attempt needs. That attempt also meets any error again.
-        let _ = writer.directory.remove_drafts();
         let _ = rocks.reopen();
     }
     writer.save_meta()?;
@@ -80,6 +81,8 @@ struct Repair<'a> {
     rocks: &'a Rocks,
     /// The SSTables to remove.
     files: Vec<LiveFile>,
+    /// The errors with which some of them fail to open, and which do not name the file.
+    nameless_errors: Vec<String>,
 }
 
 /// Why an attempt at a repair has ended early.
@@ -92,8 +95,8 @@ enum Interruption {
 }
 
 impl Repair<'_> {
-    /// Makes attempts until one finds no further corrupt file. Unless `is_named`, first searches for one.
-    fn run(&mut self, writer: &mut Writer, is_named: bool) -> Result<(), RepairError> {
+    /// Makes attempts until one finds no further corrupt file. `error` is the cause of the repair.
+    fn run(&mut self, writer: &mut Writer, error: &str) -> Result<(), RepairError> {
         self.rocks.reopen_read_only()?;
         // A compaction may have moved or removed the file before the database closed.
         let mut names: Vec<_> = self.files.drain(..).map(|file| file.name).collect();
@@ -106,11 +109,14 @@ impl Repair<'_> {
         );
         self.files = self.rocks.database().tables()?;
         self.files.retain(|file| names.contains(&file.name));
-        let mut must_search = !is_named;
+        let mut must_search =
+            table_in(error).is_none() && !self.add_files_that_fail_with(error, writer)?;
         loop {
             match self.attempt(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
                 Err(Interruption::Read(error)) if self.add_file(&error.to_string())? => {}
+                Err(Interruption::Read(ReadError::Corrupt(error)))
+                    if self.add_files_that_fail_with(&error, writer)? => {}
                 Err(Interruption::Read(error)) => return Err(error.into()),
                 Err(Interruption::Repair(error)) => return Err(error),
             }
@@ -138,7 +144,7 @@ impl Repair<'_> {
         let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in(error)) else {
             return Ok(false);
         };
-        let is_corrupt = !self.files.iter().any(|known| known.name == file.name)
+        let is_corrupt = !self.has_file(&file.name)
             && match Fault::of(error) {
                 Fault::Corrupt => true,
                 Fault::BadSector => {
@@ -150,14 +156,43 @@ impl Repair<'_> {
         Ok(is_corrupt)
     }
 
+    /// Adds the SSTables that fail to open with `error`, and returns whether there are any. RocksDB parses a
+    /// file's properties before it verifies their checksum, and the parser's errors do not name the file.
+    fn add_files_that_fail_with(
+        &mut self,
+        error: &str,
+        writer: &Writer,
+    ) -> Result<bool, RepairError> {
+        writer.directory.remove_drafts()?;
+        let scratch = Database::open(&writer.directory.drafts(), self.rocks.options)?;
+        let known = self.files.len();
+        for file in self.rocks.database().tables()? {
+            // Only an ingestion opens a single file. It rejects an intact one too, but with another error.
+            let opened = scratch
+                .db()?
+                .ingest_external_file(vec![self.rocks.engine.join(&file.name)]);
+            if let Err(found) = opened.map_err(rocksdb::Error::into_string)
+                && error.contains(&found)
+            {
+                self.nameless_errors.push(found);
+                if !self.has_file(&file.name) {
+                    self.files.push(file);
+                }
+            }
+        }
+        Ok(self.files.len() > known)
+    }
+
+    fn has_file(&self, name: &str) -> bool {
+        self.files.iter().any(|file| file.name == name)
+    }
+
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
     fn expect_loss(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
-        let is_known = self
-            .files
-            .iter()
-            .any(|file| Some(&file.name[..]) == table_in(&message));
-        let is_loss = is_known && Fault::of(&message).needs_repair();
+        let is_known = table_in(&message).is_some_and(|name| self.has_file(name))
+            || self.nameless_errors.contains(&message);
+        let is_loss = is_known && needs_repair(&error);
         is_loss.then_some(()).ok_or(error)
     }
 

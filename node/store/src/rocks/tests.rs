@@ -192,7 +192,9 @@ pub(crate) fn offset_in(table: &[u8], block: Block) -> usize {
         // The top level of the index is shorter than this.
         return find(table, b"rocksdb.block.based").unwrap() - 85;
     }
-    let varint = &table[find(table, b"data.size").unwrap() + 9..];
+    // The name of the property `rocksdb.data.size` is stored without the prefix of the one before.
+    let properties = &table[find(table, b"data.block.restart").unwrap()..];
+    let varint = &properties[find(properties, b"size").unwrap() + 4..];
     let last = varint.iter().position(|byte| *byte < 0x80).unwrap();
     5 + varint[..=last]
         .iter()
