@@ -404,9 +404,9 @@ impl Host {
                     inner.reading -= 1;
                     inner.node.handle_gaps(inner.store.reader().gaps());
                 }
-                Completion::Written { .. }
-                | Completion::Full { .. }
-                | Completion::Failed { .. } => {}
+                // A write that has waited for a repair may rely on a piece that is lost now.
+                Completion::Written { .. } => inner.node.handle_gaps(inner.store.reader().gaps()),
+                Completion::Full { .. } | Completion::Failed { .. } => {}
             }
             inner.node.handle_completion(now, completion);
         });

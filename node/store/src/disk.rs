@@ -205,6 +205,7 @@ impl DiskEngine {
                 Err(_) => {}
             }
         }
+        self.writer.lock().save_meta()?;
         self.flush()?;
         Ok(self
             .get(Table::Meta, DATA_LOSS_KEY)?

@@ -117,16 +117,6 @@ impl Mark {
         Ok(())
     }
 
-    /// Durably declares the copy of the node's own state outdated, although no commit has changed it.
-    #[cfg(feature = "rocksdb")]
-    pub(super) fn forget_meta_hash(&mut self) -> io::Result<()> {
-        self.meta_hash = None;
-        for slot in 0..2 {
-            self.file.write_all_at(&[0; 8], slot * SLOT_BYTES + 20)?;
-        }
-        self.file.sync_data()
-    }
-
     /// Syncs the mark file.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.dirty {

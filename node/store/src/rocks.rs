@@ -34,7 +34,7 @@ use crate::{
         adapter::{ReadError, read_number},
         layout::SEQUENCE_KEY,
         lifecycle::{NotStarted, Started},
-        sectors::has_bad_sector,
+        sectors::BadSectors,
         wal::numbered_files,
     },
     options::DiskOptions,
@@ -48,8 +48,12 @@ pub(crate) fn open(
 ) -> Result<Started, NotStarted> {
     let path = directory.engine();
     let is_bad_sector = |reason: &str| {
-        fault::unreadable_file(reason)
-            .is_some_and(|name| has_bad_sector(directory.path(), &path.join(name)).unwrap_or(false))
+        fault::unreadable_file(reason).is_some_and(|name| {
+            matches!(
+                BadSectors::find(directory.path(), &path.join(name)),
+                Ok(Some(_))
+            )
+        })
     };
     let not_started = |error| match error {
         ReadError::Io(reason) if !is_bad_sector(&reason) => {

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     env, fs,
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
     path::Path,
     process::{Command, Stdio},
     thread,
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        BucketId, RecordKey, Table, Unreadable, Write,
+        BucketId, RecordKey, SEAL_KEY, Table, Unreadable, Write,
         quarantine::{self, Quarantined},
     },
 };
@@ -397,6 +397,41 @@ fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
     assert!(case.check_gaps_and_refill().len() <= BLOCK_KEYS);
 }
 
+fn own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::First);
+    case.store.corrupt(&STATE, &value(KEYS, 1), Block::Data);
+    case.store
+        .corrupt(&key(KEYS - 18), &value(KEYS - 18, 2), Block::Data);
+    case.store.corrupt(&key(0), &value(0, 2), Block::Data);
+    case.store.restart();
+    assert!(case.check_gaps_and_refill().len() <= 3 * BLOCK_KEYS);
+}
+
+fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
+    let mut case = Case::new(kind, Level::Last);
+    let put = |key, value| Write::Put {
+        table: Table::Trees,
+        key,
+        value,
+    };
+    let seal = [put(SEAL_KEY.into(), Bytes::new())];
+    let hashes = (1..100).map(|number| put(key(number), value(number, 3)));
+    case.store
+        .engine()
+        .commit(&Vec::from_iter(hashes.chain(seal.clone())), Persist::Now)
+        .unwrap();
+    case.store.flush_to(Level::First);
+    case.store.corrupt(&key(50), &value(50, 3), Block::Data);
+    case.store.restart();
+    assert!(case.scan(Table::Trees).is_err());
+    until("the block is repaired", || case.scan(Table::Trees).is_ok());
+    case.store.engine().commit(&seal, Persist::Now).unwrap();
+    assert_eq!(
+        (case.store.get(Table::Trees, SEAL_KEY), case.store.gaps()),
+        (Ok(None), vec![])
+    );
+}
+
 fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>) {
     let mut case = Case::new(kind, Level::First);
     let wals = |case: &Case| {
@@ -427,10 +462,9 @@ fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>
 
 /// Kills each attempt a little later than the one before, until one has completed.
 fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
-    use std::io::Write as _;
     if let Some(dir) = env::var_os("STORE_TO_REPAIR") {
+        writeln!(std::io::stderr(), "opening").unwrap();
         let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
-        writeln!(std::io::stderr(), "opened").unwrap();
         engine
             .reader()
             .get(Table::Objects, &key(VICTIM))
@@ -438,7 +472,7 @@ fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
         return;
     }
     let mut case = Case::corrupted(kind, Level::First, Block::Data);
-    case.store.stop();
+    case.store.corrupt(&STATE, &value(KEYS, 2), Block::Data);
     let mut delay = Duration::from_millis(1);
     loop {
         let mut command = Command::new(env::current_exe().unwrap());
@@ -449,7 +483,7 @@ fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        assert_eq!(lines.next().expect("the store opens").unwrap(), "opened");
+        assert_eq!(lines.next().unwrap().unwrap(), "opening");
         thread::sleep(delay);
         child.kill().unwrap();
         match child.wait().unwrap().code() {
@@ -490,6 +524,8 @@ macro_rules! real_engine {
             corrupt_index_below_a_corrupt_block_uncovers_no_old_value
             compaction_repairs_a_block_that_no_read_has_met
             own_state_is_restored_only_from_a_current_copy
+            own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another
+            lost_merkle_hashes_cannot_be_sealed_again
             deleted_wal_is_replaced_while_running_or_at_the_stop;
             kill_at_any_step_of_a_repair_loses_nothing_more
         );

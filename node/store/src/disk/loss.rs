@@ -74,12 +74,14 @@ fn quarantine_record(view: &dyn View, key: &Bytes, head: &Bytes) -> Option<Vec<W
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
     let reason = QuarantineReason::Lossy;
-    let writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    // A commit that waits for this repair may rely on the pieces.
+    writes.retain(|write| write.table() != Table::Pieces);
     (!writes.is_empty()).then_some(writes)
 }
 
 /// Returns the writes that record the loss of these key ranges. Apply them after those of [`withdraw`].
-/// `corrupt` reads the store while it still has the corrupt blocks.
+/// `corrupt` reads the store while it still has the corrupt blocks. `kept` returns only rows that will remain.
 ///
 /// # Errors
 ///
@@ -87,6 +89,7 @@ fn quarantine_record(view: &dyn View, key: &Bytes, head: &Bytes) -> Option<Vec<W
 pub(crate) fn record(
     writer: &Writer,
     corrupt: &dyn View,
+    kept: &dyn View,
     lost: &[KeyRange],
 ) -> Result<Vec<Write>, RepairError> {
     let buckets = writer.known_buckets();
@@ -99,7 +102,7 @@ pub(crate) fn record(
             };
             match table {
                 Table::Objects => gaps.extend(layout::record_gaps(&range, buckets.as_deref())),
-                Table::Pieces => gaps.extend(piece_gaps(corrupt, &range, buckets.as_deref())),
+                Table::Pieces => gaps.extend(piece_gaps(kept, &range, buckets.as_deref())),
                 Table::Meta => writes.extend(restore_own_state(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => writes.push(Write::Delete {
@@ -118,14 +121,14 @@ pub(crate) fn record(
 }
 
 /// Returns the gaps that cover the records whose pieces were in the range `lost`.
-fn piece_gaps(corrupt: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+fn piece_gaps(kept: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let tokens = layout::tokens_after_prefix(lost, &[Table::Pieces as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
     };
     let is_lost = |piece: Bytes| {
         let key = engine_key(Table::Pieces, &piece);
-        lost.contains(&key) && corrupt.get(&key).is_err()
+        lost.contains(&key) && !matches!(kept.get(&key), Ok(Some(_)))
     };
     let gap_in = |bucket: BucketId| {
         let widest = Gap {
@@ -133,7 +136,7 @@ fn piece_gaps(corrupt: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>)
             ..tokens
         };
         let mut gap = None;
-        for entry in corrupt.range(layout::records_in(bucket, tokens), false) {
+        for entry in kept.range(layout::records_in(bucket, tokens), false) {
             let Ok((key, head)) = entry else {
                 return Some(widest);
             };
@@ -148,7 +151,7 @@ fn piece_gaps(corrupt: &dyn View, lost: &KeyRange, buckets: Option<&[BucketId]>)
     buckets.iter().copied().filter_map(gap_in).collect()
 }
 
-/// Returns the writes that restore the unreadable rows of the `Meta` table in the range `lost`.
+/// Returns the writes that restore the rows of the `Meta` table in the range `lost`.
 fn restore_own_state(
     writer: &Writer,
     corrupt: &dyn View,
@@ -165,17 +168,19 @@ fn restore_own_state(
             "a block with the node's own state is unreadable, and there is no current copy";
         return Err(RepairError::Unrepairable(reason.to_owned()));
     };
-    // At startup, a readable row may be newer than the copy.
-    let unreadable = meta.iter().filter(|(key, _)| {
-        let key = engine_key(table, key);
-        lost.contains(&key) && corrupt.get(&key).is_err()
-    });
-    let put = |(key, value): (&Bytes, &Bytes)| Write::Put {
-        table,
-        key: key.clone(),
-        value: value.clone(),
+    let restore = |(key, copy): (&Bytes, &Bytes)| {
+        let full_key = Some(engine_key(table, key)).filter(|key| lost.contains(key))?;
+        // At startup, a readable row may be newer than the copy.
+        let value = corrupt
+            .get(&full_key)
+            .unwrap_or_else(|_| Some(copy.clone()))?;
+        Some(Write::Put {
+            table,
+            key: key.clone(),
+            value,
+        })
     };
-    Ok(unreadable.map(put).collect())
+    Ok(meta.iter().filter_map(restore).collect())
 }
 
 /// Logs that a corrupt SSTable has been replaced, and where the original is kept.

@@ -21,6 +21,9 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The pause after a failed repair is this, plus four times the duration of the attempt.
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
+/// A repair fails if it is the second within this time to find nothing, so that it is not repeated at once.
+const FRUITLESS_WINDOW: Duration = Duration::from_mins(10);
+
 /// The evidence that an SSTable may be corrupt.
 #[derive(Clone, Debug)]
 pub(crate) struct Suspicion {
@@ -105,6 +108,8 @@ pub(crate) struct MaintenanceState {
     pub(crate) suspicion: Option<Suspicion>,
     /// Why the last attempt at that repair has failed, and when the next one is due.
     pub(crate) failed_repair: Option<(RepairError, Instant)>,
+    /// When the last repair began, if it found no corrupt file.
+    fruitless_since: Option<Instant>,
     /// How many repairs have succeeded.
     pub(crate) repairs: u64,
     /// Why the store refuses all further commits.
@@ -183,12 +188,12 @@ impl MaintenanceQueue {
         failed.map_or_else(|| self.check_running(), |(error, _)| Err(error))
     }
 
-    /// Runs `repair` if one is due. An unrepairable store fails, and leaves a report in the data directory
-    /// `dir` for the next start.
+    /// Runs `repair`, which returns whether it has found a corrupt file, if that is due. An unrepairable
+    /// store fails, and leaves a report in the data directory `dir` for the next start.
     pub(crate) fn run_repair(
         &self,
         dir: &Path,
-        repair: impl FnOnce(&Suspicion) -> Result<(), RepairError>,
+        repair: impl FnOnce(&Suspicion) -> Result<bool, RepairError>,
     ) {
         let began = Instant::now();
         let state = self.state();
@@ -200,12 +205,22 @@ impl MaintenanceQueue {
             return;
         };
         let was_failing = state.failed_repair.is_some();
+        let was_fruitless = state
+            .fruitless_since
+            .is_some_and(|since| began < since + FRUITLESS_WINDOW);
         drop(state);
-        let Err(error) = self.check_running().and_then(|()| repair(&suspicion)) else {
-            return self.change(|state| {
-                (state.suspicion, state.failed_repair) = (None, None);
-                state.repairs += 1;
-            });
+        let error = match self.check_running().and_then(|()| repair(&suspicion)) {
+            Ok(false) if was_fruitless && !was_failing => {
+                RepairError::Io("no file is corrupt".to_owned())
+            }
+            Ok(has_found) => {
+                return self.change(|state| {
+                    (state.suspicion, state.failed_repair) = (None, None);
+                    state.fruitless_since = (!has_found).then_some(began);
+                    state.repairs += 1;
+                });
+            }
+            Err(error) => error,
         };
         if matches!(error, RepairError::Unrepairable(_)) {
             // If the report is lost, a later read finds the corruption again.

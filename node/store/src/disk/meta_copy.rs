@@ -4,7 +4,7 @@
 //! node its identity, and with it all its data. The file is not synced: the [mark](crate::mark) holds its
 //! hash for as long as it is current, so a torn or outdated copy is ignored.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, io::Write as _, path::Path};
 
 use bytes::Bytes;
 use quorate_core::storage::BucketId;
@@ -16,7 +16,15 @@ pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 /// Writes the rows and the buckets that have records. Returns the file's hash, or `None` after an error.
 pub(super) fn save(path: &Path, rows: &Rows, buckets: &[BucketId]) -> Option<u64> {
     let bytes = rmp_serde::to_vec(&(rows, buckets)).ok()?;
-    fs::write(path, &bytes).ok()?;
+    // Truncating the file first would make ext4 flush it, and delay the next sync of the WAL.
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
+        .ok()?;
+    file.write_all(&bytes).ok()?;
+    file.set_len(bytes.len() as u64).ok()?;
     Some(xxh3_64(&bytes))
 }
 

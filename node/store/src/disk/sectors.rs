@@ -8,7 +8,7 @@ use std::{
     fs::File,
     io::{self, Write as _},
     os::unix::fs::FileExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     thread,
     time::Duration,
 };
@@ -19,71 +19,126 @@ const SECTOR_BYTES: usize = 4096;
 /// How often a sector must fail again to count as bad, and the pause before each attempt.
 const ATTEMPTS: usize = 20;
 const PAUSE: Duration = Duration::from_secs(1);
+/// The attempts if all of a file's sectors fail, which is more likely to be an outage.
+const WHOLE_FILE_ATTEMPTS: usize = 120;
 
 pub(crate) fn is_eio(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }
 
-/// Returns whether a sector of `file` keeps failing for 20 seconds, while other sectors are readable and
-/// the data directory `dir` accepts writes.
-///
-/// # Errors
-///
-/// If the disk does not work well enough to tell.
-pub(crate) fn has_bad_sector(dir: &Path, file: &Path) -> io::Result<bool> {
-    let file = File::open(file)?;
-    let read = |offset| file.read_at(&mut [0; SECTOR_BYTES], offset).map(drop);
-    // The page cache can serve reads during an outage, but not a sync.
-    let check_disk = || {
-        thread::sleep(PAUSE);
-        let mut probe = tempfile::tempfile_in(dir)?;
-        probe.write_all(&[0])?;
-        probe.sync_all()
-    };
-    keeps_failing(file.metadata()?.len(), read, check_disk)
+/// The sectors of a file that keep failing while the rest of the disk works.
+pub(crate) struct BadSectors {
+    pub(crate) file: PathBuf,
+    offsets: Vec<u64>,
+}
+
+impl BadSectors {
+    /// Reads a file of the data directory `dir`, and returns `None` if that succeeds. Otherwise blocks for
+    /// at least 20 seconds.
+    ///
+    /// # Errors
+    ///
+    /// If the disk does not work well enough to tell.
+    pub(crate) fn find(dir: &Path, file: &Path) -> io::Result<Option<Self>> {
+        let offsets = failing_offsets(file)?;
+        if offsets.is_empty() {
+            return Ok(None);
+        }
+        let handle = File::open(file)?;
+        let is_whole_file = (offsets.len() * SECTOR_BYTES) as u64 >= handle.metadata()?.len();
+        let check_disk = || {
+            if is_whole_file && !has_readable_neighbour(file)? {
+                return Err(Errno::IO.into());
+            }
+            thread::sleep(PAUSE);
+            // The page cache can serve reads during an outage, but not a sync.
+            let mut probe = tempfile::tempfile_in(dir)?;
+            probe.write_all(&[0])?;
+            probe.sync_all()
+        };
+        let attempts = if is_whole_file && offsets.len() > 1 {
+            WHOLE_FILE_ATTEMPTS
+        } else {
+            ATTEMPTS
+        };
+        if !keeps_failing(attempts, || fails_at(&handle, offsets[0]), check_disk)? {
+            return Ok(None);
+        }
+        let found = Self {
+            file: file.to_owned(),
+            offsets,
+        };
+        found.check_unchanged()?;
+        Ok(Some(found))
+    }
+
+    /// Fails unless exactly these sectors are still unreadable. Call it before data is given up.
+    pub(crate) fn check_unchanged(&self) -> io::Result<()> {
+        let is_unchanged = failing_offsets(&self.file)? == self.offsets;
+        is_unchanged
+            .then_some(())
+            .ok_or_else(|| io::Error::other("the disk fails intermittently"))
+    }
+}
+
+fn fails_at(file: &File, offset: u64) -> io::Result<bool> {
+    match file.read_at(&mut [0; SECTOR_BYTES], offset) {
+        Err(error) if !is_eio(&error) => Err(error),
+        read => Ok(read.is_err()),
+    }
+}
+
+fn failing_offsets(path: &Path) -> io::Result<Vec<u64>> {
+    let file = File::open(path)?;
+    let mut offsets = Vec::new();
+    for offset in (0..file.metadata()?.len()).step_by(SECTOR_BYTES) {
+        offsets.extend(fails_at(&file, offset)?.then_some(offset));
+    }
+    Ok(offsets)
+}
+
+/// Returns whether a file of the same kind, in the same folder, is readable.
+fn has_readable_neighbour(file: &Path) -> io::Result<bool> {
+    let paths = file
+        .with_file_name("")
+        .read_dir()?
+        .flatten()
+        .map(|entry| entry.path());
+    let mut same_kind = paths.filter(|path| path.extension() == file.extension());
+    Ok(same_kind.any(|path| {
+        matches!(
+            File::open(path).and_then(|other| fails_at(&other, 0)),
+            Ok(false)
+        )
+    }))
 }
 
 fn keeps_failing(
-    length: u64,
-    read: impl Fn(u64) -> io::Result<()>,
+    attempts: usize,
+    mut fails: impl FnMut() -> io::Result<bool>,
     check_disk: impl Fn() -> io::Result<()>,
 ) -> io::Result<bool> {
-    let sectors = || (0..length).step_by(SECTOR_BYTES);
-    for offset in sectors() {
-        let mut failures = 0;
-        while let Err(error) = read(offset) {
-            if !is_eio(&error) || sectors().all(|other| read(other).is_err()) {
-                return Err(error);
-            }
-            if failures == ATTEMPTS {
-                return Ok(true);
-            }
-            check_disk()?;
-            failures += 1;
+    for _ in 0..attempts {
+        check_disk()?;
+        if !fails()? {
+            return Ok(false);
         }
     }
-    Ok(false)
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use super::*;
 
     #[test]
     fn sector_is_bad_only_if_it_keeps_failing_on_a_working_disk() {
-        let eio = || Err(Errno::IO.into());
         let failing = |times: usize| {
-            let left = Cell::new(times);
-            move |offset| match offset {
-                4096 if left.replace(left.get().saturating_sub(1)) > 0 => eio(),
-                _ => Ok(()),
-            }
+            let mut left = 0..times;
+            move || Ok(left.next().is_some())
         };
-        assert!(keeps_failing(9_000, failing(usize::MAX), || Ok(())).unwrap());
-        assert!(!keeps_failing(9_000, failing(ATTEMPTS), || Ok(())).unwrap());
-        assert!(keeps_failing(9_000, failing(usize::MAX), eio).is_err());
-        assert!(keeps_failing(9_000, |_| eio(), || Ok(())).is_err());
+        assert!(keeps_failing(5, failing(5), || Ok(())).unwrap());
+        assert!(!keeps_failing(5, failing(4), || Ok(())).unwrap());
+        assert!(keeps_failing(5, failing(5), || Err(Errno::IO.into())).is_err());
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, Table, Unreadable, Write,
+    BucketId, SEAL_KEY, Table, Unreadable, Write,
     gap::Gap,
     quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
 };
@@ -48,6 +48,9 @@ pub(crate) struct Writer {
     pub(crate) meta: Option<meta_copy::Rows>,
     /// The buckets in the saved copy, for a repair before the store can list them.
     saved_buckets: Option<Vec<BucketId>>,
+    /// Whether a repair has dropped Merkle hashes while the node runs. The node has them in memory and does
+    /// not learn of that, so it must be kept from sealing the stored ones again.
+    has_lost_hashes: bool,
     /// Every gap since the engine was opened, also the closed ones: the node learns late of their closing.
     pub(crate) earlier_gaps: BTreeSet<Gap>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
@@ -90,6 +93,7 @@ impl Writer {
             unsynced: false,
             meta,
             saved_buckets,
+            has_lost_hashes: false,
             earlier_gaps: BTreeSet::new(),
             written_bytes: 0,
             options,
@@ -116,7 +120,6 @@ impl Writer {
             self.unsynced = false;
             self.write_mark()?;
         }
-        self.save_meta()?;
         self.mark.sync().map_err(|error| {
             self.reader
                 .queue()
@@ -124,20 +127,15 @@ impl Writer {
         })
     }
 
-    /// Saves the copy of the node's own state, if it is outdated. On a full disk, it stays outdated.
+    /// Saves the copy of the node's own state after it was loaded, or changed by a repair.
     pub(crate) fn save_meta(&mut self) -> Result<(), Halt> {
-        if self.mark.meta_hash.is_some() || self.unsynced {
-            return Ok(());
+        self.mark.meta_hash = None;
+        if !self.unsynced {
+            // Neither slot of the mark may keep an earlier hash for this commit number.
+            self.write_mark()?;
+            self.write_mark()?;
         }
-        // The list is incomplete until the store has opened.
-        let buckets = self.reader.buckets().list();
-        let Some((rows, buckets)) = self.meta.as_ref().zip(buckets) else {
-            return Ok(());
-        };
-        self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy(), rows, &buckets);
-        // Neither slot of the mark may keep an earlier hash for this commit number.
-        self.write_mark()?;
-        self.write_mark()
+        Ok(())
     }
 
     /// Returns the buckets that may have records in an SSTable, if they are known.
@@ -148,11 +146,21 @@ impl Writer {
             .or_else(|| self.saved_buckets.clone())
     }
 
-    /// Takes note of writes that a repair is about to install without a commit.
-    #[cfg(feature = "rocksdb")]
-    pub(crate) fn adopt(&mut self, writes: &[Write]) -> std::io::Result<()> {
+    /// Commits the writes that record a loss. The saved copy of the node's own state stays valid, because a
+    /// crash would leave the corrupt file in place. Call [`save_meta`](Self::save_meta) after the repair.
+    pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), Halt> {
+        self.reader.queue().check()?;
+        let saved = self.mark.meta_hash;
+        self.apply(writes, Persist::Now)?;
+        self.on_loss_recorded(writes);
+        (self.unsynced, self.mark.meta_hash) = (false, saved);
+        self.write_mark()
+    }
+
+    /// Takes note of the writes with which a repair has recorded a loss.
+    pub(crate) fn on_loss_recorded(&mut self, writes: &[Write]) {
+        self.has_lost_hashes |= writes.iter().any(is_seal);
         self.update_meta_copy(writes);
-        self.mark.forget_meta_hash()
     }
 
     /// Refuses writes that the disk has no room for.
@@ -219,7 +227,7 @@ impl Writer {
             }
         }
         self.meta = Some(meta);
-        self.mark.meta_hash = None;
+        self.has_lost_hashes = false;
         self.publish_gaps();
         self.reader.list_buckets().map(drop)
     }
@@ -229,6 +237,9 @@ impl Writer {
         let number = sequence.to_le_bytes();
         let mut changes = Vec::with_capacity(writes.len() + 1);
         changes.extend(writes.iter().rev().map(|write| match write {
+            _ if self.has_lost_hashes && is_seal(write) => {
+                (engine_key(Table::Trees, SEAL_KEY), None)
+            }
             Write::Put { table, key, value } => (engine_key(*table, key), Some(&value[..])),
             Write::Delete { table, key } => (engine_key(*table, key), None),
         }));
@@ -256,14 +267,16 @@ impl Writer {
                 && !write.key().starts_with(QUARANTINE_PREFIX)
                 && let Some(meta) = &mut self.meta
             {
-                self.mark.meta_hash = None;
                 has_gap |= Gap::parse(write.key()).is_some();
-                match write {
+                let before = match write {
                     Write::Put { key, value, .. } => {
                         meta.insert(key.clone(), Bytes::copy_from_slice(value))
                     }
                     Write::Delete { key, .. } => meta.remove(key),
                 };
+                if before.as_ref() != meta.get(write.key()) {
+                    self.mark.meta_hash = None;
+                }
             }
         }
         if has_gap {
@@ -285,8 +298,17 @@ impl Writer {
     fn write_mark(&mut self) -> Result<(), Halt> {
         // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
         assert!(!self.unsynced, "the mark names only a durable commit");
+        if self.mark.meta_hash.is_none()
+            && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
+        {
+            self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy(), rows, &buckets);
+        }
         self.mark
             .write(self.sequence)
             .map_err(|error| self.reader.queue().fail("mark", &error))
     }
+}
+
+fn is_seal(write: &Write) -> bool {
+    write.table() == Table::Trees && write.key() == SEAL_KEY
 }

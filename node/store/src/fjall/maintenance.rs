@@ -137,25 +137,26 @@ impl Maintenance<'_> {
     }
 
     /// Repairs a corrupt SSTable, or else clears the error of a flush or compaction whose cause has passed.
-    fn repair(&self, suspicion: &Suspicion) -> Result<(), RepairError> {
+    fn repair(&self, suspicion: &Suspicion) -> Result<bool, RepairError> {
         if !self.fjall.has_room(0) {
             return Err(RepairError::NoSpace);
         }
         if repair(self.fjall, self.writer, &suspicion.key)? {
-            return Ok(());
+            return Ok(true);
         }
         if !self.fjall.is_poisoned() {
             tracing::warn!(
                 error = suspicion.error,
                 "a read of the store has failed, but no file is corrupt"
             );
-            return Ok(());
+            return Ok(false);
         }
         if self.queue.state().failed_repair.is_none() {
             let error = "no file is corrupt; the log has the engine's error";
             return Err(self.queue.fail("a compaction or a flush", &error).into());
         }
-        Ok(self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()))?)
+        self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()))?;
+        Ok(false)
     }
 
     /// Runs the compaction that an operator has requested. It begins again if a repair interrupts it.
@@ -243,7 +244,10 @@ impl Maintenance<'_> {
     }
 
     fn failed(&self, error: &(dyn Error + 'static)) {
-        if error.downcast_ref().is_some_and(is_loss) {
+        if error
+            .downcast_ref()
+            .is_some_and(|error| is_loss(error, true))
+        {
             self.queue.suspect(&[], error);
         }
         if !self.queue.state().is_urgent() {

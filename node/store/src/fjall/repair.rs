@@ -3,7 +3,11 @@
 //! One commit records the [loss] before the copy is installed. After a crash in between, the corrupt block is
 //! found and repaired again.
 
-use std::{collections::BTreeMap, mem, path::Path};
+use std::{
+    collections::BTreeMap,
+    mem,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
@@ -15,17 +19,21 @@ use super::{
     database::{WORKERS, is_invalid_file},
     draft::Draft,
 };
-use crate::{
-    disk::{
-        adapter::Adapter as _,
-        layout::KeyRange,
-        loss,
-        maintenance::RepairError,
-        sectors::{has_bad_sector, is_eio},
-        writer::{SharedWriter, Writer},
-    },
-    engine::Persist,
+use crate::disk::{
+    adapter::Adapter as _,
+    layout::KeyRange,
+    loss,
+    maintenance::RepairError,
+    sectors::{BadSectors, is_eio},
+    writer::{SharedWriter, Writer},
 };
+
+/// What is wrong with an SSTable.
+struct Corruption {
+    file: PathBuf,
+    lost: Vec<KeyRange>,
+    bad_sectors: Option<BadSectors>,
+}
 
 /// Looks for a corrupt SSTable, first among those that cover the key `suspect`, and repairs it. Returns
 /// false if none is corrupt.
@@ -36,10 +44,26 @@ pub(super) fn repair(
 ) -> Result<bool, RepairError> {
     let drafts = writer.lock().directory.drafts();
     let dir = writer.lock().directory.path().to_owned();
-    let Some(file) = find_corrupt_table(fjall, &dir, suspect)? else {
+    let Some(file) = find_failing_table(fjall, suspect)? else {
         return Ok(false);
     };
-    let (draft, lost) = copy_readable(&drafts, &file)?;
+    // A deleted file may still be readable through an open descriptor, but cannot be replaced.
+    if !file.path.try_exists()? {
+        return Err(RepairError::Unrepairable(format!(
+            "{} is missing",
+            file.path.display()
+        )));
+    }
+    let bad_sectors = BadSectors::find(&dir, &file.path)?;
+    if check(&file, suspect).is_ok() {
+        return Ok(false);
+    }
+    let (draft, lost) = copy_readable(&drafts, &file, bad_sectors.is_some())?;
+    let corruption = Corruption {
+        file: draft.original.clone(),
+        lost,
+        bad_sectors,
+    };
     drop(file);
 
     let mut writer = writer.lock();
@@ -49,9 +73,8 @@ pub(super) fn repair(
     // Reopen without compaction threads: a compaction could hit the corrupt block, and fjall would then
     // reject the commit.
     fjall.reopen(&writer, 0, || Ok(()))?;
-    let original = draft.original.clone();
-    let kept = commit_loss(fjall, &mut writer, &original, &lost)
-        .and_then(|()| Ok(writer.directory.keep_corrupt_table(&original)?));
+    let kept = commit_loss(fjall, &mut writer, &corruption)
+        .and_then(|()| Ok(writer.directory.keep_corrupt_table(&corruption.file)?));
     fjall.reopen(&writer, WORKERS, || {
         if kept.is_ok() {
             draft.install()
@@ -59,16 +82,12 @@ pub(super) fn repair(
             Ok(())
         }
     })?;
-    loss::log_repair(&original, &kept?, lost.len());
+    loss::log_repair(&corruption.file, &kept?, corruption.lost.len());
     writer.save_meta()?;
     Ok(true)
 }
 
-fn find_corrupt_table(
-    fjall: &Fjall,
-    dir: &Path,
-    suspect: &[u8],
-) -> Result<Option<File>, RepairError> {
+fn find_failing_table(fjall: &Fjall, suspect: &[u8]) -> Result<Option<File>, RepairError> {
     let version = fjall.handles()?.1.tree.current_version();
     // The sort is stable, so newer SSTables come first. Compactions read them most often.
     let mut files: Vec<&File> = version.iter_tables().collect();
@@ -76,21 +95,14 @@ fn find_corrupt_table(
     for file in files {
         fjall.queue.check_running()?;
         if let Err(error) = check(file, suspect) {
-            confirm_loss(dir, file, error)?;
-            return Ok(Some(file.clone()));
+            return if is_loss(&error, true) {
+                Ok(Some(file.clone()))
+            } else {
+                Err(error.into())
+            };
         }
     }
     Ok(None)
-}
-
-/// Passes on the error of a read of `file`, unless bytes are lost for good. `dir` is the data directory.
-fn confirm_loss(dir: &Path, file: &File, error: lsm_tree::Error) -> Result<(), RepairError> {
-    let may_pass = matches!(&error, lsm_tree::Error::Io(error) if is_eio(error));
-    if is_loss(&error) && (!may_pass || has_bad_sector(dir, &file.path)?) {
-        Ok(())
-    } else {
-        Err(error.into())
-    }
 }
 
 /// Reads every part of an SSTable, and returns the first error.
@@ -104,36 +116,42 @@ fn check(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     get(suspect)
 }
 
-/// Returns whether the error means corrupt contents, or possibly a bad sector.
-pub(super) fn is_loss(error: &lsm_tree::Error) -> bool {
-    !matches!(error, lsm_tree::Error::Io(error) if !is_eio(error) && !is_invalid_file(error))
+/// Returns whether the error means that bytes of a file are lost for good.
+pub(super) fn is_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
+    let lsm_tree::Error::Io(error) = error else {
+        return true;
+    };
+    is_invalid_file(error) || (has_bad_sectors && is_eio(error))
 }
 
 /// Copies the readable entries of a corrupt SSTable. Returns the copy, and the unreadable key ranges.
-fn copy_readable(drafts: &Path, file: &File) -> Result<(Draft, Vec<KeyRange>), RepairError> {
+fn copy_readable(
+    drafts: &Path,
+    file: &File,
+    has_bad_sectors: bool,
+) -> Result<(Draft, Vec<KeyRange>), RepairError> {
     // If only the index or the filter is corrupt, nothing is lost.
     match file
         .scan()
         .and_then(|entries| Draft::write(drafts, file, entries))
     {
         Ok(draft) => return Ok((draft, Vec::new())),
-        Err(error) if is_loss(&error) => {}
+        Err(error) if is_loss(&error, has_bad_sectors) => {}
         Err(error) => return Err(error.into()),
     }
-    let (mut lost, mut lost_again) = (Vec::new(), Vec::new());
-    let draft = Draft::write(drafts, file, readable_entries(file, &mut lost))?;
-    readable_entries(file, &mut lost_again).try_for_each(|entry| entry.map(drop))?;
-    if lost != lost_again {
-        return Err(RepairError::Io(
-            "blocks of an SSTable fail intermittently".to_owned(),
-        ));
-    }
+    let mut lost = Vec::new();
+    let draft = Draft::write(
+        drafts,
+        file,
+        readable_entries(file, has_bad_sectors, &mut lost),
+    )?;
     Ok((draft, lost))
 }
 
 /// Iterates over an SSTable, skips its unreadable blocks, and adds their key ranges to `lost`.
 fn readable_entries(
     file: &File,
+    has_bad_sectors: bool,
     lost: &mut Vec<KeyRange>,
 ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
     let keys = &file.metadata.key_range;
@@ -156,7 +174,7 @@ fn readable_entries(
                 if !mem::replace(&mut is_in_loss, true) {
                     lost.push(previous.to_vec()..successor(keys.max()).into());
                 }
-                !is_loss(error)
+                !is_loss(error, has_bad_sectors)
             }
         })
 }
@@ -166,26 +184,51 @@ fn steps_max(file: &File) -> usize {
     usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
 }
 
+impl Corruption {
+    /// Fails unless the same blocks are still unreadable. The loss is recorded correctly only if they are.
+    fn check_unchanged(&self, keyspace: &Keyspace) -> Result<(), RepairError> {
+        let mut lost = Vec::new();
+        let version = keyspace.tree.current_version();
+        if let Some(file) = version.iter_tables().find(|file| *file.path == self.file) {
+            readable_entries(file, self.bad_sectors.is_some(), &mut lost)
+                .try_for_each(|entry| entry.map(drop))?;
+        }
+        // A cached block was readable in the first pass, and is in the copy. So more may fail now.
+        let still_fails = |old: &KeyRange| {
+            lost.iter()
+                .any(|new| new.start <= old.start && old.end <= new.end)
+        };
+        if !self.lost.iter().all(still_fails) {
+            return Err(RepairError::Io("the disk fails intermittently".to_owned()));
+        }
+        Ok(self
+            .bad_sectors
+            .iter()
+            .try_for_each(BadSectors::check_unchanged)?)
+    }
+}
+
 fn commit_loss(
     fjall: &Fjall,
     writer: &mut Writer,
-    corrupt: &Path,
-    lost: &[KeyRange],
+    corruption: &Corruption,
 ) -> Result<(), RepairError> {
+    let Corruption { file, lost, .. } = corruption;
     let (keyspace, view) = (fjall.handles()?.1, fjall.view());
     let mut writes = Vec::new();
     for range in lost {
-        for entry in possibly_superseded(&keyspace, writer.directory.path(), corrupt, range)? {
+        for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
             writes.extend(loss::withdraw(&*view, &entry.key.user_key, &value));
         }
     }
-    writes.extend(loss::record(writer, &*view, lost)?);
+    writes.extend(loss::record(writer, &*view, &*view, lost)?);
     drop(view);
+    corruption.check_unchanged(&keyspace)?;
     if !fjall.has_room(writes.iter().map(Write::bytes).sum()) {
         return Err(RepairError::NoSpace);
     }
-    Ok(writer.commit(&writes, Persist::Now)?)
+    Ok(writer.commit_loss(&writes)?)
 }
 
 /// Returns the values in older SSTables that a block of the file `corrupt` may have overwritten or deleted.
@@ -205,7 +248,9 @@ fn possibly_superseded(
             .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
             .collect();
         if let Some(error) = failure.filter(|_| *file.path != corrupt) {
-            confirm_loss(dir, file, error)?;
+            if !is_loss(&error, BadSectors::find(dir, &file.path)?.is_some()) {
+                return Err(error.into());
+            }
             // If only its index is corrupt, this file will keep all its entries.
             let scanned = file.scan().into_iter().flatten().map_while(Result::ok);
             entries.extend(scanned.filter(|entry| lost.contains(&entry.key.user_key.to_vec())));

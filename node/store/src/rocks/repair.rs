@@ -18,7 +18,7 @@ use rocksdb::{DB, LiveFile, WriteBatch};
 use super::{
     adapter::Rocks,
     database::{COUNTER_KEY, Database},
-    fault::{Fault, needs_repair, table_in},
+    fault::{Fault, table_in},
     manifest,
     readable::{self, Part},
     settings,
@@ -30,7 +30,7 @@ use crate::{
         layout::{KeyRange, SEQUENCE_KEY, engine_key},
         loss,
         maintenance::RepairError,
-        sectors::has_bad_sector,
+        sectors::BadSectors,
         writer::{SharedWriter, Writer},
     },
     options::MIB,
@@ -45,19 +45,25 @@ const WITHDRAWN_TABLES_MAX: u64 = 32;
 const PROGRESS_ROWS: u64 = 5_000_000;
 
 /// Repairs the SSTable that `error` names, and any others that turn out to be corrupt. Afterwards, the
-/// database is writable again.
-pub(super) fn repair(rocks: &Rocks, writer: &SharedWriter, error: &str) -> Result<(), RepairError> {
+/// database is writable again. Returns whether a file was corrupt.
+pub(super) fn repair(
+    rocks: &Rocks,
+    writer: &SharedWriter,
+    error: &str,
+) -> Result<bool, RepairError> {
     let mut repair = Repair {
         rocks,
         files: Vec::new(),
         nameless_errors: Vec::new(),
+        bad_sectors: Vec::new(),
+        has_installed: false,
     };
     if matches!(rocks.database(), Database::Closed) {
         rocks.reopen_read_only()?;
     }
     let is_confirmed = repair.add_file(error)?;
     if table_in(error).is_some() && !is_confirmed && rocks.check_background().is_ok() {
-        return Ok(());
+        return Ok(false);
     }
     let needed: u64 = repair.files.iter().map(|file| file.size as u64).sum();
     if free_bytes(&rocks.dir)? < needed + MIB {
@@ -73,8 +79,7 @@ pub(super) fn repair(rocks: &Rocks, writer: &SharedWriter, error: &str) -> Resul
         // Deletes may free the space that the next attempt needs. That attempt also meets any error again.
         let _ = rocks.reopen();
     }
-    writer.save_meta()?;
-    outcome
+    outcome.map(|()| repair.has_installed)
 }
 
 struct Repair<'a> {
@@ -83,6 +88,8 @@ struct Repair<'a> {
     files: Vec<LiveFile>,
     /// The errors with which some of them fail to open, and which do not name the file.
     nameless_errors: Vec<String>,
+    bad_sectors: Vec<BadSectors>,
+    has_installed: bool,
 }
 
 /// Why an attempt at a repair has ended early.
@@ -138,22 +145,27 @@ impl Repair<'_> {
         Ok(self.rocks.reopen()?)
     }
 
-    /// Adds the SSTable that `error` names. Returns false if that is no further corrupt file.
+    /// Adds the SSTable that `error` names. Returns false if the error reveals no further corruption.
     fn add_file(&mut self, error: &str) -> Result<bool, RepairError> {
         let mut tables = self.rocks.database().tables()?.into_iter();
         let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in(error)) else {
             return Ok(false);
         };
-        let is_corrupt = !self.has_file(&file.name)
-            && match Fault::of(error) {
-                Fault::Corrupt => true,
-                Fault::BadSector => {
-                    has_bad_sector(&self.rocks.dir, &self.rocks.engine.join(&file.name))?
-                }
-                Fault::NoSpace | Fault::Other => false,
-            };
-        self.files.extend(is_corrupt.then_some(file));
-        Ok(is_corrupt)
+        let is_known = self.has_file(&file.name);
+        match Fault::of(error) {
+            Fault::Corrupt if !is_known => {}
+            Fault::BadSector if !self.has_bad_sectors(&file.name) => {
+                let Some(found) =
+                    BadSectors::find(&self.rocks.dir, &self.rocks.engine.join(&file.name))?
+                else {
+                    return Ok(false);
+                };
+                self.bad_sectors.push(found);
+            }
+            Fault::Corrupt | Fault::BadSector | Fault::NoSpace | Fault::Other => return Ok(false),
+        }
+        self.files.extend((!is_known).then_some(file));
+        Ok(true)
     }
 
     /// Adds the SSTables that fail to open with `error`, and returns whether there are any. RocksDB parses a
@@ -183,6 +195,12 @@ impl Repair<'_> {
         Ok(self.files.len() > known)
     }
 
+    fn has_bad_sectors(&self, name: &str) -> bool {
+        self.bad_sectors
+            .iter()
+            .any(|found| found.file.ends_with(name))
+    }
+
     fn has_file(&self, name: &str) -> bool {
         self.files.iter().any(|file| file.name == name)
     }
@@ -190,9 +208,12 @@ impl Repair<'_> {
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
     fn expect_loss(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
-        let is_known = table_in(&message).is_some_and(|name| self.has_file(name))
-            || self.nameless_errors.contains(&message);
-        let is_loss = is_known && needs_repair(&error);
+        let is_loss = match (Fault::of(&message), table_in(&message)) {
+            (Fault::Corrupt, Some(name)) => self.has_file(name),
+            (Fault::Corrupt, None) => self.nameless_errors.contains(&message),
+            (Fault::BadSector, Some(name)) => self.has_bad_sectors(name),
+            _ => false,
+        };
         is_loss.then_some(()).ok_or(error)
     }
 
@@ -235,12 +256,17 @@ impl Repair<'_> {
         // An iterator sees no later writes, so none of these meets the rows that move to the quarantine.
         let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
         let ranges: Vec<_> = self.key_ranges().into_iter().map(with_rows).collect();
-        let mut lost = Vec::new();
+        let mut blocks = Vec::new();
         for (range, remaining) in ranges {
-            self.compare(&corrupt, range, remaining, &mut draft, &mut lost)?;
+            self.compare(&corrupt, range, remaining, &mut draft, &mut blocks)?;
         }
-        let lost = self.confirm(&corrupt, lost)?;
-        let writes = loss::record(writer, &corrupt, &lost)?;
+        let adjacent = blocks.chunk_by(|first, second| first.end == second.start);
+        let lost: Vec<_> = adjacent
+            .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
+            .collect();
+        draft.write_batch()?;
+        let writes = loss::record(writer, &corrupt, &database, &lost)?;
+        self.check_unchanged(&corrupt, blocks)?;
         draft.apply(&writes)?;
         for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
             if lost.iter().any(|range| range.contains(&key.to_vec())) {
@@ -337,6 +363,7 @@ impl Repair<'_> {
                 let writes = loss::withdraw(draft.database, key, value);
                 draft.withdrawn_bytes += writes.iter().map(Write::bytes).sum::<usize>() as u64;
                 if draft.withdrawn_bytes > WITHDRAWN_TABLES_MAX * self.rocks.options.table_bytes {
+                    self.check_unchanged(corrupt, Vec::new())?;
                     let reason =
                         "an unreadable SSTable may have superseded a large part of the store";
                     return Err(RepairError::Unrepairable(reason.to_owned()).into());
@@ -347,22 +374,21 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Checks that no block has failed only because of a transient error, and joins adjacent blocks.
-    fn confirm(
+    /// Checks that no block has failed only because of a transient error.
+    fn check_unchanged(
         &self,
         corrupt: &Database,
         blocks: Vec<KeyRange>,
-    ) -> Result<Vec<KeyRange>, Interruption> {
-        let transient = || RepairError::Io("a block that had failed is readable again".to_owned());
-        let mut lost: Vec<KeyRange> = Vec::new();
+    ) -> Result<(), Interruption> {
+        let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.expect_loss(readable::seek_error(corrupt, block.clone()).ok_or_else(transient)?)?;
-            match lost.last_mut() {
-                Some(previous) if previous.end == block.start => previous.end = block.end,
-                Some(_) | None => lost.push(block),
-            }
+            self.expect_loss(readable::seek_error(corrupt, block).ok_or_else(transient)?)?;
         }
-        Ok(lost)
+        let checked = self
+            .bad_sectors
+            .iter()
+            .try_for_each(BadSectors::check_unchanged);
+        Ok(checked.map_err(RepairError::from)?)
     }
 
     /// Replaces the database by the draft, which has recorded the loss with `writes`.
@@ -378,12 +404,14 @@ impl Repair<'_> {
             kept.push((writer.directory.keep_corrupt_table(&path)?, path));
         }
         self.rocks.close_database();
-        // Reads must know of the gaps before they can find a key absent.
-        let replaced = writer
-            .adopt(writes)
-            .and_then(|()| writer.directory.replace_engine_by_draft());
+        let replaced = writer.directory.replace_engine_by_draft();
         // It is unknown which database is in place now, so only a restart can go on.
         replaced.map_err(|error| self.rocks.queue.fail("a repair", &error))?;
+        self.bad_sectors.clear();
+        self.has_installed = true;
+        // Reads must know of the gaps before they can find a key absent.
+        writer.on_loss_recorded(writes);
+        writer.save_meta()?;
         for (kept, path) in kept {
             loss::log_repair(&path, &kept, lost_ranges);
         }
@@ -405,11 +433,16 @@ impl Draft<'_> {
             None => self.batch.delete(key),
         }
         if self.batch.size_in_bytes() >= BATCH_BYTES {
-            self.database
-                .db()?
-                .write_without_wal(mem::take(&mut self.batch))?;
+            self.write_batch()?;
         }
         Ok(())
+    }
+
+    fn write_batch(&mut self) -> Result<(), ReadError> {
+        Ok(self
+            .database
+            .db()?
+            .write_without_wal(mem::take(&mut self.batch))?)
     }
 
     fn apply(&mut self, writes: &[Write]) -> Result<(), ReadError> {
@@ -419,10 +452,9 @@ impl Draft<'_> {
         })
     }
 
-    fn finish(self) -> Result<(), ReadError> {
-        let db = self.database.db()?;
-        db.write_without_wal(self.batch)?;
-        Ok(db.flush()?)
+    fn finish(mut self) -> Result<(), ReadError> {
+        self.write_batch()?;
+        Ok(self.database.db()?.flush()?)
     }
 }
 
