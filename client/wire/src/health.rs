@@ -15,8 +15,12 @@ words! {
         WriteStall = "write_stall",
         /// The node's data is near or above the size that its storage engine handles well.
         EngineLimit = "engine_limit",
-        /// The store is corrupt, and is kept because the other nodes cannot rebuild it now.
+        /// A node of release 0.4.0 runs with a corrupt store. Later releases do not report this.
         CorruptStore = "corrupt_store",
+        /// The node does not serve, because its store cannot be opened and may hold the last copy of data.
+        StoreUnopenable = "store_unopenable",
+        /// The data directory holds evidence of earlier corruption, which no operator has deleted yet.
+        CorruptionFound = "corruption_found",
         /// The upgrade is not finalized, but the previous release cannot read this node's storage engine.
         NoRollback = "no_rollback",
         /// The node has asked to join, and no operator has staged its join.
@@ -50,6 +54,8 @@ impl ConditionKind {
             Self::DiskFull => "the disk is nearly full",
             Self::WriteStall => "writes wait for compactions",
             Self::CorruptStore => "corrupt store",
+            Self::StoreUnopenable => "the store cannot be opened",
+            Self::CorruptionFound => "corruption was found",
             Self::NoRollback => "cannot be rolled back",
             Self::EngineLimit => "near the size limit of the storage engine",
             Self::NotAdmitted => "waits to be staged",

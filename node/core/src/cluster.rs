@@ -51,6 +51,7 @@ pub(crate) mod options;
 pub(crate) mod owners;
 pub(crate) mod peers;
 pub mod pending;
+pub mod unopenable;
 
 /// The fewest members with which a site works alone. In a smaller site, no majority could outvote a node with
 /// a wrong clock or an outdated data directory.
@@ -68,6 +69,8 @@ pub(crate) struct Health {
     obstacles: LiteMap<NodeId, ConditionKind>,
     /// When each dead member last asked to join, which is its only sign of life.
     removed_heard: LiteMap<NodeId, Instant>,
+    /// When each member last reported that its store cannot be opened, and its message.
+    unopenable: LiteMap<NodeId, (Instant, String)>,
 }
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.

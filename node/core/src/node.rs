@@ -297,6 +297,26 @@ impl Node {
         Ok(welcome)
     }
 
+    /// Responds to a node whose store [cannot be opened](crate::cluster::unopenable), with a report on this
+    /// node's data. The cluster status will show `message` for that node.
+    ///
+    /// # Errors
+    ///
+    /// As for [`welcome`](Self::welcome).
+    pub fn welcome_unopenable(
+        &mut self,
+        now: Moment,
+        member: &Member,
+        message: &str,
+    ) -> Result<Welcome, ErrorBody> {
+        let welcome = self.welcome(now, member);
+        self.shared.cluster.record_unopenable(member.id, message);
+        Ok(Welcome {
+            report: Some(self.view().replica_report()),
+            ..welcome?
+        })
+    }
+
     /// Starts the shutdown. Returns the instant at which the grace period ends, and all client requests are
     /// refused as `draining`. If an operator has drained the node before, the period counts from then.
     pub fn shut_down(&mut self, now: Moment) -> Instant {

@@ -23,7 +23,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 pub use quorate_wire::name::KEY_BYTES_MAX;
-use quorate_wire::{Version, frame::ANSWER_BYTES_MAX, version::POINTER_BYTES_MAX};
+use quorate_wire::{QuarantineRow, Version, frame::ANSWER_BYTES_MAX, version::POINTER_BYTES_MAX};
 
 use crate::model::versions::{Dot, Sibling, VersionSet};
 
@@ -42,6 +42,20 @@ pub(crate) fn to_full_version(
         list_conflicts(state, &mut version, POINTER_BYTES_MAX);
     }
     version
+}
+
+/// Fills in the versions of a record for `salvage`, as they are at the Unix time `now_ms`.
+pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u64) {
+    for (dot, sibling) in state.at(now_ms).siblings() {
+        // An expired value does not count as live.
+        let live = sibling.expires_at_ms.is_none_or(|at| now_ms < at);
+        let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now_ms));
+        row.versions
+            .push(to_full_version(state, dot, sibling, live));
+        row.ttls_ms.push(ttl);
+    }
+    complete_conflicts(state, &mut row.versions);
+    row.damaged = false;
 }
 
 /// Adds the conflicts that [`to_full_version`] has omitted, as far as a frame has room beside the values.

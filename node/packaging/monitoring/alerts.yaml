@@ -15,8 +15,8 @@ groups:
         for: 5m
         annotations: { summary: "requests are being rejected at the limit {{ $labels.limit }}" }
       - alert: QuorateDiskDamagesData
-        expr: increase(quorate_storage_corrupt_records_total[1h]) > 0
-        annotations: { summary: "{{ $labels.instance }} has read corrupt records; replace its disk" }
+        expr: quorate_storage_corruption_findings > 0 or increase(quorate_storage_corrupt_records_total[1h]) > 0
+        annotations: { summary: "{{ $labels.instance }} has found corrupt data; check its disk, and see quorate cluster status" }
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05
         for: 10m

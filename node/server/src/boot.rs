@@ -8,3 +8,4 @@ mod record;
 mod rejoin;
 mod reload;
 pub(crate) mod run;
+mod store;

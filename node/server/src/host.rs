@@ -65,6 +65,7 @@ use crate::{
     access::{Connections, token::TokenVerifier},
     config::error::ServeError,
     disk::{
+        evidence::{Evidence, add_corrupt_records},
         readers::{ReadResult, Readers},
         store_thread::Store,
         watchdog::Watchdog,
@@ -229,6 +230,11 @@ pub(super) struct DiskState {
     compaction: Compaction,
     /// True while commits wait for compactions.
     is_stalled: bool,
+    /// The free bytes that the next compaction needs.
+    compaction_room: u64,
+    evidence: Evidence,
+    /// How many of the corrupt records that this process has found were added to the evidence.
+    corrupt_saved: u64,
 }
 
 impl Host {
@@ -637,8 +643,19 @@ impl Host {
             .disk
             .watchdog
             .watch(|| quorate_store::free_bytes(&self.disk.dir).ok());
-        self.coordinate_store(&store, free);
+        self.coordinate_store(&store);
+        let found = self.metrics.corrupt.get();
+        let mut corrupt_saved = self.inner().disk.corrupt_saved;
+        // If the disk is full, the next check tries again.
+        if corrupt_saved < found
+            && add_corrupt_records(&self.disk.dir, found - corrupt_saved).is_ok()
+        {
+            corrupt_saved = found;
+        }
         DiskState {
+            evidence: Evidence::read(&self.disk.dir),
+            corrupt_saved,
+            compaction_room: store.compaction_room(),
             used: store.disk_bytes(),
             free,
             compaction: store.compaction(),
@@ -662,6 +679,7 @@ impl Host {
             inner.node.handle_gaps(inner.store.reader().gaps());
             inner.node.handle_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
+                corruption_findings: disk.evidence.findings,
                 credentials: in_use,
                 disk_bytes: disk.used,
                 disk_free: free.unwrap_or(0),

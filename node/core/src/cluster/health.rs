@@ -3,12 +3,36 @@
 //! The server observes the disk and the certificates, and this module adds the node's membership. Health
 //! checks, the status and the log all use the resulting set. No protocol depends on it.
 
+use std::time::Duration;
+
 use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition};
 
 use super::{Cluster, admission::APPLICANT_SILENCE_MAX, is_ring_member};
 
+/// How long the status shows a member's report that its store cannot be opened. The member repeats it sooner.
+const UNOPENABLE_SHOWN: Duration = Duration::from_secs(15);
+const MESSAGE_CHARS_MAX: usize = 2_000;
+
 impl Cluster {
+    /// Records a member's report that its store cannot be opened. It responds to no status request.
+    pub(crate) fn record_unopenable(&mut self, node: NodeId, message: &str) {
+        let printable = message.chars().filter(|char| !char.is_control());
+        let reports = &mut self.health.unopenable;
+        reports.insert(
+            node,
+            (self.now.mono, printable.take(MESSAGE_CHARS_MAX).collect()),
+        );
+        reports.retain(|node, _| self.config.member(*node).is_some());
+    }
+
+    /// Returns the condition of a member that has recently reported that its store cannot be opened.
+    pub(crate) fn unopenable_condition(&self, node: NodeId) -> Option<NodeCondition> {
+        let (at, message) = self.health.unopenable.get(&node)?;
+        (self.now.mono.since(*at) < UNOPENABLE_SHOWN)
+            .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
+    }
+
     /// Returns all conditions of this node.
     pub(crate) fn conditions(&self) -> Vec<NodeCondition> {
         let mut all = self.health.of_host.clone();

@@ -113,6 +113,7 @@ impl Cluster {
             ring: self.founding.to_bytes().into(),
             config: self.config.to_bytes().into(),
             members: records_to_bytes(&self.member_records(&self.config)),
+            report: None,
         })
     }
 

@@ -139,6 +139,18 @@ pub struct Welcome {
     pub config: Bytes,
     /// The nodes that have joined the cluster but are not in the ring, encoded by [`records_to_bytes`].
     pub members: Bytes,
+    /// The status of the member's data. It is sent only on request, so release 0.4.0 never receives it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<ReplicaReport>,
+}
+
+/// What a member reports about its own data to a node whose store cannot be opened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// True if the member is registered, and is neither rebuilding nor quarantining.
+    pub is_serving: bool,
+    /// The first token, the last token and the bucket id of each [gap](crate::storage::gap).
+    pub gaps: Vec<(u64, u64, Option<u64>)>,
 }
 
 /// Encodes member records for disk and network.

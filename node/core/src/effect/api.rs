@@ -75,6 +75,8 @@ pub struct HostStatus {
     /// True if less space is free than `disk_free_min`. Then the node accepts no new values as a
     /// coordinator, and no hints with values. Deletes and replication between owners continue.
     pub disk_low: bool,
+    /// The number of corrupt records, files and stores of which the data directory holds evidence.
+    pub corruption_findings: u64,
     /// True in an unoptimised build. The version in the node's status then ends with `+debug`.
     pub is_debug_build: bool,
     /// Names of nodes that this one cannot connect to, and why.

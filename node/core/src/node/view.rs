@@ -15,7 +15,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{access::AccessTable, hedging::Hedging},
+    cluster::{access::AccessTable, hedging::Hedging, pending::ReplicaReport},
     effect::api::{Gauges, Moment},
     maintain::transfer::plan::Reason,
     message::{BucketId, anti_entropy::PairReport, hint::HintTotals, ring::Progress},
@@ -137,6 +137,17 @@ impl<'a> View<'a> {
         let named = self.shared.cluster.config.directory(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
         self.parts.directory.is_accepted() && named.is_none_or(|named| named == uuid)
+    }
+
+    pub(super) fn replica_report(self) -> ReplicaReport {
+        let gaps = self.shared.cluster.gaps.iter();
+        ReplicaReport {
+            is_serving: self.shared.replica.lifecycle() == Lifecycle::Serving
+                && self.is_authoritative(),
+            gaps: gaps
+                .map(|gap| (gap.first, gap.last, gap.bucket.map(|id| id.0)))
+                .collect(),
+        }
     }
 
     /// True while only a majority of its site has accepted this process. Its answers count all the same.
@@ -577,7 +588,9 @@ impl<'a> View<'a> {
     /// This node's own status.
     #[must_use]
     pub fn status(self) -> NodeStatus {
-        let corrupt = self.parts.damage_totals.found;
+        // The server's count survives restarts, but lags by a few seconds.
+        let stored = self.shared.cluster.host_status.corruption_findings;
+        let corrupt = self.parts.damage_totals.found.max(stored);
         let repaired = self.parts.damage_totals.repaired;
         let (behind_keys, oldest) = self.parts.anti_entropy.repair_backlog();
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.

@@ -1,16 +1,15 @@
-//! Chooses the storage engine, and opens the store.
+//! Chooses the storage engine.
 //!
 //! A data directory keeps its engine. A new one gets RocksDB if this binary has it, unless the cluster can
 //! still be rolled back to a release without it. So the node asks a member before it creates the directory.
 
 use quorate_core::{cluster::pending::Welcome, model::gate::ROCKSDB};
 use quorate_ring::{ClusterConfig, ClusterVersion, Ring};
-use quorate_store::{DiskEngine, DiskOptions, EngineKind, OpenError, Opened};
+use quorate_store::EngineKind;
 
 use super::{bootstrap, record::MembershipFile};
 use crate::{
     config::{NodeConfig, error::ServeError},
-    disk::rebuild::can_peers_rebuild,
     quic::join::Joiner,
 };
 
@@ -32,7 +31,7 @@ pub(super) fn choose(
     let version = match &welcome {
         Some(welcome) => agreed_version(welcome),
         // A founder that has lost all its files cannot tell by itself that its cluster exists already.
-        None => joiner.ask_running_members(|_, welcome| agreed_version(welcome))?,
+        None => joiner.ask_running_members(None, |_, welcome| agreed_version(welcome))?,
     };
     if ROCKSDB.is_open(version.unwrap_or(ClusterVersion::NEWEST)) {
         return Ok((EngineKind::RocksDb, welcome));
@@ -45,42 +44,6 @@ pub(super) fn choose(
     }
     tracing::info!("the new data directory uses fjall, because the upgrade is not finalized");
     Ok((EngineKind::Fjall, welcome))
-}
-
-/// Opens the store. One that is marked corrupt is set aside only if the other members can rebuild it.
-pub(super) fn open(
-    config: &NodeConfig,
-    joiner: &Joiner,
-    record: &MembershipFile,
-    mut options: DiskOptions,
-) -> Result<(DiskEngine, Opened), ServeError> {
-    let dir = &config.data_dir;
-    if !DiskEngine::is_marked_corrupt(dir) {
-        match DiskEngine::open(dir, options) {
-            Err(OpenError::Corrupt { .. }) => {}
-            Err(_) if DiskEngine::is_marked_corrupt(dir) => {}
-            opened => return Ok(opened?),
-        }
-    }
-    let joiner = bootstrap::with_recorded_members(config, joiner, record);
-    let (mut up, mut newest) = (Vec::new(), None::<ClusterConfig>);
-    let agreed = joiner.ask_running_members(|from, welcome| {
-        let theirs = ClusterConfig::from_bytes(&welcome.config).ok()?;
-        up.push(from);
-        newest.take_if(|known| known.epoch < theirs.epoch);
-        can_peers_rebuild(newest.get_or_insert(theirs), joiner.me.id, |node| {
-            up.contains(&node)
-        })
-        .then_some(())
-    })?;
-    options.may_set_aside = agreed.is_some();
-    DiskEngine::open(dir, options).map_err(|error| {
-        if agreed.is_none() && matches!(error, OpenError::Io { .. } | OpenError::Corrupt { .. }) {
-            ServeError::LastCopy(error)
-        } else {
-            error.into()
-        }
-    })
 }
 
 /// Returns the cluster version, or `None` while the founders have not agreed on their first configuration.

@@ -19,12 +19,13 @@ use quorate_core::{
 };
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, Opened, Persist};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     bootstrap::{self, read_meta},
     engine,
     record::MembershipFile,
-    rejoin,
+    rejoin, store,
 };
 use crate::{
     access::{ConnectionLimits, token::TokenVerifier},
@@ -69,6 +70,7 @@ pub(super) struct Booted {
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
+    stop: &CancellationToken,
     store_opened: impl FnOnce(),
 ) -> Result<Booted, ServeError> {
     config.validate()?;
@@ -93,7 +95,9 @@ pub(super) fn boot(
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened) = engine::open(config, &joiner, &record, store_options)?;
+    let (mut engine, opened, response) =
+        store::open(config, &joiner, &mut record, store_options, stop)?;
+    let welcome = welcome.or(response);
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     rejoin::refuse_clone(&config.data_dir)?;

@@ -6,7 +6,7 @@
 
 use std::{fs, path::PathBuf};
 
-use crate::config::{NodeConfig, files::write_durably};
+use crate::config::{NodeConfig, error::ServeError, files::write_durably};
 
 /// The file beside the node's configuration that records its cluster and the members' addresses,
 /// outside the data directory.
@@ -36,6 +36,14 @@ impl MembershipFile {
     /// True if this node was a member of the cluster before.
     pub(super) const fn exists(&self) -> bool {
         self.text.is_some()
+    }
+
+    /// Deletes the file, which allows this node to found a new cluster.
+    pub(super) fn delete(&mut self) -> Result<(), ServeError> {
+        if let (Some(path), Some(_)) = (&self.path, self.text.take()) {
+            fs::remove_file(path).map_err(|error| ServeError::io(path, error))?;
+        }
+        Ok(())
     }
 
     pub(super) fn path(&self) -> PathBuf {

@@ -128,7 +128,7 @@ enum ProcessUse {
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     addresses::load(&config.data_dir);
-    let booted = open::boot(config, clock, || {
+    let booted = open::boot(config, clock, &stop.gently, || {
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
         }

@@ -125,13 +125,6 @@ pub enum ServeError {
         /// The error.
         reason: String,
     },
-    /// The store is corrupt and cannot be used, and the other members cannot rebuild it now.
-    #[error(
-        "{0}. The store was kept, because it may hold the last copy of some data. Check the disk, start \
-         all other members, and start this node again. To give up its data instead, move the data \
-         directory away"
-    )]
-    LastCopy(OpenError),
     /// Neither the data directory nor the configuration names a cluster.
     #[error(
         "{} belongs to no cluster yet: join one with --join HOST:PORT of any of its nodes, or \
@@ -283,7 +276,6 @@ impl ServeError {
             | Self::UnreadableConfig(_)
             | Self::Store { .. }
             | Self::CorruptStore { .. }
-            | Self::LastCopy(_)
             | Self::Bind { .. }
             | Self::FewFiles { .. }
             | Self::Start(_)

@@ -35,6 +35,10 @@ impl Host {
         let (kept, most) = node.view().hints_by_owner();
         let name = |id| node.view().name_of(id);
         self.metrics.hints.update_gauges(&kept, most, &name);
+        let findings = i64::try_from(inner.disk.evidence.findings);
+        self.metrics
+            .corruption_findings
+            .set(findings.unwrap_or(i64::MAX));
         drop(inner);
         self.metrics.cluster.update_gauges(&ClusterState {
             config: &config,

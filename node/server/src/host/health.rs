@@ -92,6 +92,10 @@ impl HealthMonitor {
             inner.disk.used,
         ));
         let (store, config) = (inner.store.reader(), inner.node.view().config());
+        let needed = disk.free_min.saturating_add(inner.disk.compaction_room);
+        let lacks_space =
+            inner.node.view().is_rebuilding() && inner.disk.free.is_some_and(|free| free < needed);
+        all.extend(inner.disk.evidence.condition(name, lacks_space));
         // The founding configuration has the oldest version even in a new cluster.
         if store.engine() == EngineKind::RocksDb
             && config.previous != 0

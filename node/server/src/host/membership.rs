@@ -18,9 +18,20 @@ impl Host {
         self.inner().links.get(&node).cloned()
     }
 
-    /// Handles the request of a node that wants to join.
-    pub(crate) fn on_join_request(&self, member: &Member) -> Result<Welcome, ErrorBody> {
-        self.drive_node(|inner, now| inner.node.welcome(now, member))
+    /// Handles the request of a node that wants to join. `unopenable` is its message if its store is corrupt.
+    pub(crate) fn on_join_request(
+        &self,
+        member: &Member,
+        unopenable: Option<&str>,
+    ) -> Result<Welcome, ErrorBody> {
+        self.drive_node(|inner, now| match unopenable {
+            Some(message) => {
+                // The periodic disk check may not have passed on the newest gaps yet.
+                inner.node.handle_gaps(inner.store.reader().gaps());
+                inner.node.welcome_unopenable(now, member, message)
+            }
+            None => inner.node.welcome(now, member),
+        })
     }
 
     /// Passes the node the answer of `from` to a repeated request to join.

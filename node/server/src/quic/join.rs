@@ -18,6 +18,7 @@ use quorate_core::{
 };
 use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
+use serde::{Deserialize, Serialize};
 use tokio::{
     runtime::Builder,
     time::{Instant, sleep, timeout},
@@ -53,6 +54,23 @@ pub(crate) struct Joiner {
     /// The addresses of members, asked in this order.
     pub(crate) seed_addresses: Vec<String>,
     pub(crate) cut: Option<Cut>,
+}
+
+/// The body of a request to join.
+#[derive(Serialize)]
+struct JoinRequest {
+    #[serde(flatten)]
+    member: MemberRecord,
+    #[serde(flatten)]
+    status: JoinStatus,
+}
+
+/// The optional status report in a request to join. Release 0.4.0 ignores it.
+#[derive(Serialize, Deserialize)]
+struct JoinStatus {
+    /// A message for operators, if the node's store cannot be opened. It also requests [`Welcome::report`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unopenable: Option<String>,
 }
 
 /// Why a request to join failed.
@@ -115,13 +133,16 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 impl Joiner {
     /// Asks all members once, and returns the first thing that `find` finds in a response. Blocks for
-    /// at most [`PROBE_MAX`].
+    /// at most [`PROBE_MAX`]. For `unopenable`, see [`JoinStatus`].
     pub(crate) fn ask_running_members<T>(
         &self,
+        unopenable: Option<&str>,
         mut find: impl FnMut(NodeId, &Welcome) -> Option<T>,
     ) -> Result<Option<T>, ServeError> {
         let ask = async |address: &String| {
-            let response = self.request_join(&self.credentials, address).await;
+            let response = self
+                .request_join(&self.credentials, address, unopenable)
+                .await;
             response.ok()
         };
         let members = self.seed_addresses.iter();
@@ -160,7 +181,7 @@ impl Joiner {
             loop {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
-                    match self.request_join(&self.credentials, address).await {
+                    match self.request_join(&self.credentials, address, None).await {
                         Ok((_, welcome)) => match check(&welcome) {
                             Ok(()) => return Ok(welcome),
                             Err(problem) => problems.push(format!("{address}: {problem}")),
@@ -193,11 +214,12 @@ impl Joiner {
         &self,
         credentials: &Credentials,
         address: &str,
+        unopenable: Option<&str>,
     ) -> Result<(User, Welcome), AskError> {
         // A slow lookup must not use up the time for the handshake.
         let resolved = Resolver::system().until_known(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
-        let asked = Box::pin(self.exchange_join_frames(credentials, address));
+        let asked = Box::pin(self.exchange_join_frames(credentials, address, unopenable));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
@@ -207,6 +229,7 @@ impl Joiner {
         &self,
         credentials: &Credentials,
         address: &str,
+        unopenable: Option<&str>,
     ) -> Result<(User, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
@@ -228,7 +251,13 @@ impl Joiner {
             return Err(rejection.into());
         }
         greeted?;
-        write_frame(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
+        let request = JoinRequest {
+            member: MemberRecord::from(&self.me),
+            status: JoinStatus {
+                unopenable: unopenable.map(str::to_owned),
+            },
+        };
+        write_frame(&mut send, kind::JOIN, &request).await?;
         let answer = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"answered");
         endpoint.wait_idle().await;
@@ -280,7 +309,7 @@ impl Joiner {
     /// Repeats the request to join, and passes the answer to the node if its sender's name `is_expected`.
     async fn ask_again(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
-        match self.request_join(&host.credentials(), address).await {
+        match self.request_join(&host.credentials(), address, None).await {
             Ok((from, welcome)) => match (host.check_user(&from), &from.principal.name) {
                 (Ok(()), name) if is_expected(name) => {
                     host.on_join_reply(NodeId::of_name(name), &welcome);
@@ -312,12 +341,13 @@ pub(crate) async fn on_join_request(
         return Err(HandshakeError::NoHello);
     }
     let record: MemberRecord = decode_body(&question.body)?;
+    let JoinStatus { unopenable } = decode_body(&question.body)?;
     let member = record
         .member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let answer = member.and_then(|member| {
         if member.name == name {
-            host.on_join_request(&member)
+            host.on_join_request(&member, unopenable.as_deref())
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);
             Err(ErrorBody::new(ErrorCode::Denied, text))
@@ -345,7 +375,7 @@ pub(crate) async fn on_join_request(
     Ok(())
 }
 
-async fn write_frame<T: serde::Serialize>(
+async fn write_frame<T: Serialize>(
     send: &mut SendStream,
     kind: u16,
     body: &T,

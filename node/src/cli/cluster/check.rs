@@ -118,7 +118,7 @@ const fn is_absent(node: &NodeStatus) -> bool {
     !node.applicant && (!node.has_answered() || !node.state.is_alive())
 }
 
-/// True if a node with this condition counts for no quorum. A corrupt store may fail for any key.
+/// True if a node with this condition counts for no quorum. On 0.4.0, a corrupt store may fail any read.
 fn is_disabling(condition: &NodeCondition) -> bool {
     condition.critical || condition.kind == ConditionKind::CorruptStore
 }

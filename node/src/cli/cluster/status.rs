@@ -12,7 +12,7 @@ use quorate_server::view::{
     health::{conditions, delay},
     text::{duration, progress, size},
 };
-use quorate_wire::{ClusterStatus, GcBlocker, NodeState, NodeStatus, SiteLag};
+use quorate_wire::{ClusterStatus, ConditionKind, GcBlocker, NodeState, NodeStatus, SiteLag};
 
 use super::{finalize, rotation::unfinished_step};
 use crate::cli::{
@@ -328,7 +328,8 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
             "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
         ));
     }
-    if node.corrupt > 0 {
+    let mut kinds = node.conditions.iter().map(|condition| condition.kind);
+    if node.corrupt > 0 && !kinds.any(|kind| kind == ConditionKind::CorruptionFound) {
         let count = node.corrupt;
         let repaired = node.repaired;
         remarks.push(format!(

@@ -265,10 +265,17 @@ impl DevNode {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        // A node that waits for an operator has logged the reason last.
+        let text = fs::read_to_string(self.log()).unwrap_or_default();
+        let error = text
+            .lines()
+            .next_back()
+            .filter(|line| line.contains("ERROR"));
         let message = format!(
-            "{} is not ready after {} s; see {}",
+            "{} is not ready after {} s{}; see {}",
             self.name,
             READY_MAX.as_secs(),
+            error.map(|line| format!(": {line}")).unwrap_or_default(),
             self.log()
         );
         Err(Failure::new(ErrorCode::Unavailable, message))

@@ -1,13 +1,13 @@
 //! `quorate scrub`: makes every node check its stored records, and waits for the result.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
 use quorate_client::Client;
 use quorate_server::view::text::size;
-use quorate_wire::{ConditionKind, ErrorCode, ScrubStatus};
+use quorate_wire::{ErrorCode, ScrubStatus};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -23,13 +23,12 @@ use crate::cli::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-const CHECK_STORES_EVERY: Duration = Duration::from_secs(2);
 const WAIT_SCRUB: Duration = Duration::from_hours(24);
 
 /// Let every node check all its stored records, and repair damaged ones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScrubArgs {
-    /// Wait until every node has finished. Fails if a node reports that its whole store is corrupt.
+    /// Wait until every node has finished.
     #[arg(long)]
     wait: bool,
 }
@@ -96,18 +95,10 @@ impl ScrubArgs {
             });
         }
         let mut told = WaitNotes::default();
-        let mut restarted = BTreeSet::new();
-        let mut checked = Instant::now();
         loop {
             let open = open(&rows, &goals);
             if open.is_empty() {
-                check_stores(client, &restarted).await?;
                 return out.answer(scrubs_json(&rows, &goals), || scrub_lines(&rows));
-            }
-            if checked.elapsed() >= CHECK_STORES_EVERY {
-                // A restarted node may still finish, so restarts are reported only at the end.
-                check_stores(client, &BTreeSet::new()).await?;
-                checked = Instant::now();
             }
             if Instant::now() >= until {
                 let message = format!("the scrub is not finished on {}", open.join(", "));
@@ -128,11 +119,6 @@ impl ScrubArgs {
             let lost = |row: &ScrubStatus| {
                 !row.silent && goals.get(&row.node).is_none_or(|goal| row.wished < *goal)
             };
-            for row in &rows {
-                if lost(row) && goals.contains_key(&row.node) {
-                    restarted.insert(row.node.clone());
-                }
-            }
             let again = rows.iter().any(lost);
             rows = scrubs(client, again).await?;
             if again {
@@ -140,29 +126,6 @@ impl ScrubArgs {
             }
         }
     }
-}
-
-/// Fails on signs of corruption that a scrub does not count: a store that is kept although it is corrupt, on
-/// which the scrub never ends, or the restart with which the engine `rocksdb` reacts to a corrupt block.
-async fn check_stores(client: &Client, restarted: &BTreeSet<String>) -> Result<(), Failure> {
-    let status = client.admin().status().await?;
-    let mut findings = Vec::new();
-    for node in &status.nodes {
-        let name = &node.name;
-        let mut conditions = node.conditions.iter();
-        if let Some(found) = conditions.find(|found| found.kind == ConditionKind::CorruptStore) {
-            findings.push(found.message.clone());
-        } else if restarted.contains(name) && node.engine.as_deref() == Some("rocksdb") {
-            findings.push(format!(
-                "{name} restarted during the scrub, as a RocksDB node does to rebuild a corrupt store: \
-                 check its log, run `quorate cluster wait-converged`, and repeat the scrub"
-            ));
-        }
-    }
-    if findings.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::new(ErrorCode::Unavailable, findings.join("; ")))
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.

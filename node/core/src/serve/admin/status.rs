@@ -30,6 +30,10 @@ fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
     let has_sites = members.iter().any(|member| member.site != members[0].site);
     for member in members {
         let mut row = answers.answer(member.id).cloned().unwrap_or_default();
+        if answers.answer(member.id).is_none() {
+            row.conditions
+                .extend(cx.cluster.unopenable_condition(member.id));
+        }
         row.draining |= cx.cluster.draining.contains(&member.id);
         let is_barred = cx.cluster.is_barred(member.id);
         row.applicant = is_barred && cx.cluster.is_pending(&member.name);

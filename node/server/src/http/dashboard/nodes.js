@@ -121,7 +121,7 @@ function update(item, node) {
     [node.rebuilding, "rebuilding: excluded from read quorums", "bad"],
     ...node.jobs.map((job) => [true, `${job.kind}: ${progress(job.progress)}`, "info"]),
     ...node.building.map((job) => [true, `building ${job.index}: ${progress(job.progress)}`, "warn"]),
-    [node.corrupt, `${plural(node.corrupt, "corrupt record")} found`, "bad"],
+    [node.corrupt, `${plural(node.corrupt, "corruption finding")}`, "bad"],
     [node.quarantined, `${plural(node.quarantined, "record")} in quarantine`, "warn"],
   ].filter(([is]) => is);
   // Hints and differing keys are on most nodes while one is down, so they do not mark a node.
@@ -175,7 +175,8 @@ export function notices(view) {
     const why = `The ring has ${plural(view.ring.nodes.length, "node")}, too few for their replicas.`;
     found.push(["warn", `${what} ${why} To add one:`, "quorate ring stage join NODE"]);
   }
-  if (cluster.corrupt) {
+  const isExplained = ({ conditions }) => conditions.some(({ kind }) => kind === "corruption_found");
+  if (cluster.corrupt && !nodes.some(isExplained)) {
     const what = plural(cluster.corrupt, "corrupt record");
     const text = `${what} found, to be repaired from other replicas. To check everything:`;
     found.push(["bad", text, "quorate verify"]);

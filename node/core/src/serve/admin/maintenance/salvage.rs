@@ -13,7 +13,7 @@ use crate::{
     },
     model::key::successor,
     runtime::context::Cx,
-    serve::{complete_conflicts, to_full_version},
+    serve::describe_versions,
     storage::{
         format,
         quarantine::{self, Quarantined},
@@ -72,17 +72,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
     if let Some((why, record)) = quarantine::unwrap(value) {
         row.why = Some(why);
         if let Ok(record) = format::decode(&quarantined.key, &record) {
-            let now = cx.cluster_time_ms()?;
-            for (dot, sibling) in record.version_set.at(now).siblings() {
-                // An expired value does not count as live.
-                let live = sibling.expires_at_ms.is_none_or(|at| now < at);
-                let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now));
-                row.versions
-                    .push(to_full_version(&record.version_set, dot, sibling, live));
-                row.ttls_ms.push(ttl);
-            }
-            complete_conflicts(&record.version_set, &mut row.versions);
-            row.damaged = false;
+            describe_versions(&mut row, &record.version_set, cx.cluster_time_ms()?);
         }
     }
     Some(row)

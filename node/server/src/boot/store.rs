@@ -1,0 +1,130 @@
+//! Opens the store. If it is corrupt beyond repair, waits until the members or an operator allow a new one.
+//!
+//! The process waits instead of exiting, so that it recovers without a supervisor when its peers start later.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{self, Path},
+    thread,
+    time::Duration,
+};
+
+use quorate_core::cluster::{
+    pending::Welcome,
+    unopenable::{Obstacle, check_rebuild},
+};
+use quorate_ring::ClusterConfig;
+use quorate_store::{DiskEngine, DiskOptions, OpenError, Opened};
+use tokio_util::sync::CancellationToken;
+
+use super::{bootstrap, record::MembershipFile};
+use crate::{
+    config::{NodeConfig, error::ServeError},
+    quic::join::Joiner,
+};
+
+/// The file with which an operator gives up the store. It moves away with that store, so unlike a flag or a
+/// setting, it cannot also apply to the next one.
+const ABANDON_FILE: &str = "engine/ABANDON";
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
+pub(super) fn open(
+    config: &NodeConfig,
+    joiner: &Joiner,
+    record: &mut MembershipFile,
+    mut options: DiskOptions,
+    stop: &CancellationToken,
+) -> Result<(DiskEngine, Opened, Option<Welcome>), ServeError> {
+    let dir = &config.data_dir;
+    let mut opened = DiskEngine::open(dir, options);
+    let mut welcome = None;
+    let mut is_alone = false;
+    if let Err(OpenError::Corrupt { reason, .. }) = &opened {
+        let joiner = bootstrap::with_recorded_members(config, joiner, record);
+        is_alone = joiner.seed_addresses.is_empty();
+        welcome = wait_for_permission(dir, reason, joiner, stop)?;
+        options.may_set_aside = true;
+        opened = DiskEngine::open(dir, options);
+    }
+    let (engine, opened) = opened?;
+    if is_alone && opened.refused.is_some() {
+        // The only copy of the cluster's configuration was in that store.
+        record.delete()?;
+    }
+    // If the store has opened after all, the permission must not outlive the fault.
+    let _ = fs::remove_file(dir.join(ABANDON_FILE));
+    Ok((engine, opened, welcome))
+}
+
+/// Blocks until the store may be set aside, and returns the response with the newest configuration.
+fn wait_for_permission(
+    dir: &Path,
+    reason: &str,
+    mut joiner: Joiner,
+    stop: &CancellationToken,
+) -> Result<Option<Welcome>, ServeError> {
+    let mut message = format!(
+        "the store of {} cannot be opened ({reason})",
+        joiner.me.name
+    );
+    while !stop.is_cancelled() {
+        let mut responses = BTreeMap::new();
+        joiner.ask_running_members(Some(&message), |from, welcome| {
+            responses.insert(from, welcome.clone());
+            None::<()>
+        })?;
+        let verdict = check_rebuild(joiner.me.id, &responses);
+        let (config, welcome) = responses
+            .into_values()
+            .filter_map(|welcome| Some((ClusterConfig::from_bytes(&welcome.config).ok()?, welcome)))
+            .max_by_key(|(config, _)| config.epoch)
+            .unzip();
+        let Err(obstacle) = verdict else {
+            tracing::warn!("the other replicas have confirmed that they can rebuild this node");
+            return Ok(welcome);
+        };
+        if dir.join(ABANDON_FILE).exists() {
+            tracing::warn!(%obstacle, "giving up the store, as {ABANDON_FILE} requests");
+            return Ok(welcome);
+        }
+        // The membership file may be missing or outdated.
+        for member in config.iter().flat_map(|config| config.ring.members()) {
+            if member.id != joiner.me.id && !joiner.seed_addresses.contains(&member.address) {
+                joiner.seed_addresses.push(member.address.clone());
+            }
+        }
+        let advice = advice(dir, reason, &joiner, &obstacle);
+        if advice != message {
+            tracing::error!("{advice}");
+            message = advice;
+        }
+        thread::sleep(ASK_EVERY);
+    }
+    let (dir, reason) = (dir.to_owned(), reason.to_owned());
+    Err(OpenError::Corrupt { dir, reason }.into())
+}
+
+/// Describes why the node does not serve, and the operator's options.
+fn advice(dir: &Path, reason: &str, joiner: &Joiner, obstacle: &Obstacle) -> String {
+    let name = &joiner.me.name;
+    let file = dir.join(ABANDON_FILE);
+    let file = path::absolute(&file).unwrap_or(file);
+    let options = if joiner.seed_addresses.is_empty() {
+        "it knows no other member. If there is one, restart it with --join HOST:PORT. To start a new cluster \
+         without data, buckets, grants or revocations"
+            .to_owned()
+    } else {
+        format!(
+            "{obstacle}. It rebuilds automatically once that is resolved. To give up the store now, as if \
+             its disk were lost"
+        )
+    };
+    format!(
+        "the store of {name} cannot be opened ({reason}). {name} keeps the store and does not serve, because \
+         {options}, run `touch {}` on its machine. The files are kept for `quorate salvage`; see \"A store \
+         that cannot be opened\" in the manual",
+        file.display()
+    )
+}

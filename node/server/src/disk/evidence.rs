@@ -1,0 +1,119 @@
+//! Finds the evidence of corruption in a data directory. It outlasts restarts and rebuilds, until an operator
+//! deletes it.
+
+use std::{fs, io, path::Path};
+
+use quorate_wire::{ConditionKind, NodeCondition};
+
+use crate::{config::files::write_durably, view::text::size};
+
+/// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
+const RECORDS_FILE: &str = "engine.corrupt-records";
+const DAMAGED_PREFIX: &str = "engine.damaged-";
+const REFUSED_PREFIX: &str = "engine.refused-";
+const NAMES_SHOWN: usize = 4;
+
+/// The entries of a data directory that corruption has left.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Evidence {
+    /// The number of corrupt records, files and stores.
+    pub(crate) findings: u64,
+    names: Vec<String>,
+    bytes: u64,
+}
+
+impl Evidence {
+    pub(crate) fn read(dir: &Path) -> Self {
+        let mut evidence = Self::default();
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name == RECORDS_FILE {
+                evidence.findings += u64::from(stored_records(dir).max(1));
+            } else if name.starts_with(DAMAGED_PREFIX) || name.starts_with(REFUSED_PREFIX) {
+                evidence.findings += 1;
+            } else {
+                continue;
+            }
+            evidence.bytes += total_bytes(&entry);
+            evidence.names.push(name);
+        }
+        // Whole stores come first.
+        evidence.names.sort_by(|a, b| b.cmp(a));
+        evidence
+    }
+
+    /// Returns the warning for node `name`. `lacks_space` is true if it is rebuilding on a nearly full disk.
+    pub(crate) fn condition(&self, name: &str, lacks_space: bool) -> Option<NodeCondition> {
+        let has_store = self.names.first()?.starts_with(REFUSED_PREFIX);
+        let mut names = self.names[..self.names.len().min(NAMES_SHOWN)].join(", ");
+        if self.names.len() > NAMES_SHOWN {
+            names.push_str(" and others");
+        }
+        let advice = match (has_store, lacks_space) {
+            (true, true) => {
+                "The rebuild needs that space: move them to another disk, or delete them and lose any \
+                 records that no other replica has"
+            }
+            (true, false) => {
+                "Check the disk, look for missing records with quorate salvage PATH after the rebuild, and \
+                 then delete them to clear this warning"
+            }
+            (false, _) => {
+                "Check the disk, run quorate verify, and then delete them to clear this warning"
+            }
+        };
+        let message = format!(
+            "{name} has found corrupt data, and keeps these files in its data directory: {names} ({}). \
+             {advice}",
+            size(self.bytes)
+        );
+        Some(NodeCondition::warning(
+            ConditionKind::CorruptionFound,
+            message,
+        ))
+    }
+}
+
+/// Adds to the stored number of corrupt records.
+pub(crate) fn add_corrupt_records(dir: &Path, count: u64) -> io::Result<()> {
+    let text = format!("{}\n", u64::from(stored_records(dir)) + count);
+    write_durably(&dir.join(RECORDS_FILE), text.as_bytes(), 0o600)
+}
+
+fn stored_records(dir: &Path) -> u32 {
+    let text = fs::read_to_string(dir.join(RECORDS_FILE)).unwrap_or_default();
+    text.trim().parse().unwrap_or(0)
+}
+
+fn total_bytes(entry: &fs::DirEntry) -> u64 {
+    match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => {
+            let entries = fs::read_dir(entry.path()).into_iter().flatten().flatten();
+            entries.map(|entry| total_bytes(&entry)).sum()
+        }
+        metadata => metadata.map_or(0, |metadata| metadata.len()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_evidence_counts_records_files_and_stores() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();
+        assert_eq!(Evidence::read(dir).condition("n1", true), None);
+
+        add_corrupt_records(dir, 2).unwrap();
+        add_corrupt_records(dir, 3).unwrap();
+        fs::write(dir.join("engine.damaged-1"), "").unwrap();
+        fs::create_dir(dir.join("engine.refused-1")).unwrap();
+        fs::write(dir.join("engine.refused-1/table"), [0; 100]).unwrap();
+        let evidence = Evidence::read(dir);
+        assert_eq!((evidence.findings, evidence.bytes), (7, 102));
+        let message = evidence.condition("n1", true).unwrap().message;
+        assert!(message.contains("rebuild needs that space"), "{message}");
+    }
+}
