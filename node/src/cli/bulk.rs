@@ -7,10 +7,10 @@ mod export;
 mod feed;
 mod import;
 mod pager;
-mod progress;
+pub(super) mod progress;
 pub(super) mod record;
 mod retry;
-mod tally;
+pub(super) mod tally;
 
 pub use self::backup::files_of_backup;
 

@@ -41,12 +41,13 @@ pub(crate) enum MaintenanceCommand {
     /// Stop a node from serving clients, before a restart.
     #[command(after_help = examples(&["drain n2", "drain n2 --undo"]))]
     Drain(drain::DrainArgs),
-    /// Show, restore or discard the records that a node has quarantined.
+    /// Show or restore quarantined records, or those of a corrupt store.
     #[command(after_help = examples(&[
         "salvage n2",
         "salvage n2 default cart --restore",
         "salvage n2 --restore --all",
         "salvage n2 --discard --all",
+        "salvage data/engine.refused-1 --restore --all",
     ]))]
     Salvage(salvage::SalvageArgs),
 }

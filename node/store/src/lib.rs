@@ -45,6 +45,7 @@ mod options;
 mod probe;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+pub mod salvage;
 pub mod worker;
 
 pub use self::{

@@ -5,6 +5,8 @@
 //! restored value is written without a context, like any new value, so it becomes a sibling of existing
 //! values. Its record leaves the quarantine only after all values to restore have been acknowledged.
 
+mod directory;
+
 use std::{
     collections::BTreeMap,
     ffi::OsString,
@@ -12,6 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use quorate_client::{Client, Context, OpId, tools};
 use quorate_core::model::json::conflict_layers;
 use quorate_server::view::{
@@ -21,12 +24,13 @@ use quorate_server::view::{
 };
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
-    QuarantinePage, QuarantineReason, QuarantineRow, Version,
+    QuarantineReason, QuarantineRow, Version,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::directory::{DirectoryReader, PAGE_ROWS, Report, Selection};
 use crate::cli::{
     bulk::record::{BulkRecord, amount, restore_request},
     failure::Failure,
@@ -37,12 +41,17 @@ use crate::cli::{
     },
 };
 
+/// The most failures that are listed individually.
+const REFUSED_SHOWN: usize = 1_000;
+
 /// Show, restore or discard the records that a node has quarantined. Records are quarantined if
 /// they may have been deleted since: the node was out of the ring, or its data directory was
 /// restored, copied or truncated.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SalvageArgs {
-    /// Name of the node.
+    /// Name of the node, or the path (with a "/") of a store on this machine that cannot be opened.
+    /// The store is never changed, and its records may be outdated.
+    #[arg(value_name = "NODE|PATH")]
     node: String,
     /// Select only the records of one key in this bucket.
     #[arg(requires = "key")]
@@ -111,6 +120,9 @@ impl QuarantineTotals {
     }
 
     fn line(&self, node: &str) -> String {
+        if is_path(node) {
+            return format!("{node} has {} records, {}", self.records, size(self.bytes));
+        }
         let Some(oldest) = self.oldest_ms else {
             return format!("{node} has no records in quarantine");
         };
@@ -125,11 +137,35 @@ impl QuarantineTotals {
     }
 }
 
+fn is_path(node: &str) -> bool {
+    node.contains('/')
+}
+
+/// Where the next page of records comes from.
+enum Pages {
+    /// A node's quarantine, after this cursor.
+    Node(Option<Bytes>),
+    Directory(DirectoryReader),
+    Ended,
+}
+
+impl Pages {
+    async fn finish(self) -> Result<Option<Report>, Failure> {
+        match self {
+            Self::Directory(reader) => reader.finish().await.map(Some),
+            Self::Node(_) | Self::Ended => Ok(None),
+        }
+    }
+}
+
 #[derive(Serialize)]
-struct QuarantineView {
+struct QuarantineView<'a> {
     #[serde(flatten)]
     totals: Value,
-    listed: Vec<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    listed: Option<Vec<Box<RawValue>>>,
+    #[serde(flatten)]
+    report: Option<&'a Report>,
 }
 
 #[derive(Serialize)]
@@ -147,6 +183,8 @@ struct SalvageResult {
     held: u64,
     replaced: u64,
     discarded: u64,
+    failed: u64,
+    /// The first failures.
     refused: Vec<Value>,
 }
 
@@ -168,24 +206,56 @@ impl SalvageArgs {
         if self.all && !self.restore && !self.discard {
             return Err(Failure::usage("--all needs --restore or --discard"));
         }
+        let pages = self.open(client).await?;
         if self.restore || self.discard {
-            self.act(client, key.as_ref(), out).await
+            self.act(client, pages, key.as_ref(), out).await
         } else {
-            self.show(client, key.as_ref(), out).await.map(|()| 0)
+            self.show(client, pages, key.as_ref(), out)
+                .await
+                .map(|()| 0)
         }
     }
 
-    async fn page(&self, client: &Client, after: Option<Bytes>) -> Result<QuarantinePage, Failure> {
+    async fn open(&self, client: &Client) -> Result<Pages, Failure> {
+        if !is_path(&self.node) {
+            return Ok(Pages::Node(None));
+        }
+        if self.discard {
+            return Err(Failure::usage(
+                "salvage never changes a directory; delete it to discard its records",
+            ));
+        }
+        let selection = Selection {
+            bucket: self.bucket.clone(),
+            existing: client.admin().buckets().await?,
+            is_restoring: self.restore,
+        };
+        DirectoryReader::start(self.node.as_ref(), selection).map(Pages::Directory)
+    }
+
+    async fn page(
+        &self,
+        client: &Client,
+        pages: &mut Pages,
+    ) -> Result<Option<Vec<QuarantineRow>>, Failure> {
+        let after = match pages {
+            Pages::Node(after) => after.take(),
+            Pages::Directory(reader) => return Ok(reader.next().await),
+            Pages::Ended => return Ok(None),
+        };
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
         let MaintenanceReply::Quarantine(page) = tools::maintain(client, request).await? else {
             return Err(Failure::wrong_answer());
         };
-        Ok(page)
+        *pages = page
+            .next
+            .map_or(Pages::Ended, |next| Pages::Node(Some(next)));
+        Ok(Some(page.rows))
     }
 
     async fn drop_them(&self, client: &Client, ids: Vec<Bytes>) -> Result<u64, Failure> {
-        if ids.is_empty() {
+        if ids.is_empty() || is_path(&self.node) {
             return Ok(0);
         }
         let node = self.node.clone();
@@ -204,16 +274,15 @@ impl SalvageArgs {
     async fn show(
         &self,
         client: &Client,
+        mut pages: Pages,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<(), Failure> {
         let mut sum = QuarantineTotals::default();
         let mut listed = Vec::new();
         let mut lines = Vec::new();
-        let mut after = None;
-        loop {
-            let page = self.page(client, after).await?;
-            for row in page.rows.iter().filter(|row| self.is_meant(row, key)) {
+        while let Some(rows) = self.page(client, &mut pages).await? {
+            for row in rows.iter().filter(|row| self.is_meant(row, key)) {
                 sum.add(row);
                 if listed.len() < self.limit {
                     let states = states(client, row).await?;
@@ -221,9 +290,8 @@ impl SalvageArgs {
                     listed.push(row_json(row, &states));
                 }
             }
-            let Some(next) = page.next else { break };
-            after = Some(next);
         }
+        let report = pages.finish().await?;
         let json = json!({
             "node": self.node, "records": sum.records, "bytes": sum.bytes, "why": sum.why,
             "since": sum.oldest_ms.map(rfc3339),
@@ -232,7 +300,8 @@ impl SalvageArgs {
         out.answer(
             QuarantineView {
                 totals: json,
-                listed,
+                listed: Some(listed),
+                report: report.as_ref(),
             },
             || {
                 let mut all = vec![sum.line(&self.node)];
@@ -240,6 +309,7 @@ impl SalvageArgs {
                 if more > 0 {
                     all.push(format!("… {more} more; raise --limit to see them"));
                 }
+                all.extend(report.iter().flat_map(Report::lines));
                 all
             },
         )
@@ -248,26 +318,33 @@ impl SalvageArgs {
     async fn act(
         &self,
         client: &Client,
+        mut pages: Pages,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let mut done = SalvageResult::default();
         let mut has_match = false;
-        let mut after = None;
-        loop {
-            let page = self.page(client, after).await?;
+        while let Some(rows) = self.page(client, &mut pages).await? {
             let mut over = Vec::new();
-            for row in page.rows.iter().filter(|row| self.is_meant(row, key)) {
-                has_match = true;
-                if self.discard || self.write_back(client, row, &mut done).await? {
-                    over.push(row.id.clone());
+            let rows: Vec<_> = rows.iter().filter(|row| self.is_meant(row, key)).collect();
+            has_match |= !rows.is_empty();
+            // A quarantine may hold several records of one key, which must be restored in order.
+            for rows in rows.chunks(if is_path(&self.node) { PAGE_ROWS } else { 1 }) {
+                let handled = rows.iter().map(|row| async move {
+                    let mut done = SalvageResult::default();
+                    let is_over = self.discard || self.write_back(client, row, &mut done).await?;
+                    Ok::<_, Failure>((done, is_over.then(|| row.id.clone())))
+                });
+                for (result, id) in try_join_all(handled).await? {
+                    done.add(result);
+                    over.extend(id);
                 }
             }
             done.discarded += self.drop_them(client, over).await?;
-            let Some(next) = page.next else { break };
-            after = Some(next);
         }
-        if self.restore && key.is_some() && !has_match {
+        let report = pages.finish().await?;
+        let is_complete = report.as_ref().is_none_or(Report::is_complete);
+        if self.restore && key.is_some() && !has_match && is_complete {
             let node = &self.node;
             let message = format!(
                 "{node} has no quarantined record with this bucket and key; nothing was restored. \
@@ -275,9 +352,17 @@ impl SalvageArgs {
             );
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
-        let exit = done.exit();
-        out.answer(done.json(&self.node), || done.lines(&self.node))?;
-        Ok(exit)
+        let view = QuarantineView {
+            totals: done.json(&self.node),
+            listed: None,
+            report: report.as_ref(),
+        };
+        out.answer(view, || {
+            let mut lines = done.lines(&self.node);
+            lines.extend(report.iter().flat_map(Report::lines));
+            lines
+        })?;
+        Ok(u8::from(done.failed > 0 || !is_complete))
     }
 
     /// Writes the versions of a quarantined record back to its bucket, where needed. Returns true if
@@ -419,7 +504,14 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     let explained = client
         .admin()
         .explain_item(bucket(row), &row.key, &row.sort)
-        .await?;
+        .await;
+    let explained = match explained.map_err(Failure::from) {
+        // The records of a directory may come from another cluster.
+        Err(failure) if failure.code == ErrorCode::UnknownBucket => {
+            return Ok(vec![VersionFate::Missing; row.versions.len()]);
+        }
+        explained => explained?,
+    };
     let mut clock = BTreeMap::new();
     for replica in &explained.replicas {
         for (actor, n) in &replica.clock {
@@ -537,35 +629,49 @@ impl SalvageResult {
                  need with `quorate put`, and then use --discard"
             );
         }
+        self.failed += 1;
         self.refused.push(json);
     }
 
-    /// The exit code: 1 if writing back any quarantined version failed.
-    const fn exit(&self) -> u8 {
-        !self.refused.is_empty() as u8
+    fn add(&mut self, other: Self) {
+        self.restored += other.restored;
+        self.held += other.held;
+        self.replaced += other.replaced;
+        self.failed += other.failed;
+        self.refused.extend(other.refused);
+        self.refused.truncate(REFUSED_SHOWN);
     }
 
     fn json(&self, node: &str) -> Value {
         json!({
-            "node": node, "restored": self.restored, "held": self.held,
+            "node": node, "restored": self.restored, "held": self.held, "failed": self.failed,
             "replaced": self.replaced, "discarded": self.discarded, "refused": self.refused,
         })
     }
 
     fn lines(&self, node: &str) -> Vec<String> {
-        let mut lines = vec![format!(
-            "{} values restored, {} already present, {} records discarded by {node}",
-            self.restored, self.held, self.discarded
-        )];
+        let mut summary = format!(
+            "{} values restored, {} already present",
+            self.restored, self.held
+        );
+        let mut fate = "were skipped";
+        if !is_path(node) {
+            summary = format!("{summary}, {} records discarded by {node}", self.discarded);
+            fate = "stay in quarantine";
+        }
+        let mut lines = vec![summary];
         if self.replaced > 0 {
             lines.push(format!(
-                "{} values stay in quarantine because they have since been replaced or deleted, \
+                "{} values {fate} because they have since been replaced or deleted, \
                  or differ from the current document; specify their keys to restore them",
                 self.replaced
             ));
         }
         for refused in &self.refused {
             lines.push(format!("not restored: {refused}"));
+        }
+        if self.failed > self.refused.len() as u64 {
+            lines.push(format!("in all, {} values were not restored", self.failed));
         }
         lines
     }

@@ -1,0 +1,106 @@
+//! Reads what is left of a store that does not open, without changing its files.
+//!
+//! The engine's list of files is ignored, because it is often the corrupt part. Every SSTable and write-ahead
+//! log is read instead. If a newer entry was lost, an overwritten or deleted one reappears, so the result
+//! must never be served or merged without an operator's decision.
+
+mod fjall;
+#[cfg(feature = "rocksdb")]
+mod rocks;
+mod source;
+
+use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
+
+use bytes::Bytes;
+use quorate_core::storage::{Table, pieces};
+
+use self::source::{Entry, Problems, Source, files};
+use crate::disk::layout::{engine_key, store_key};
+
+/// The readable parts of a store.
+pub struct Salvage {
+    sources: Vec<Box<dyn Source>>,
+    problems: Problems,
+}
+
+impl Salvage {
+    /// Opens an engine's directory, such as `engine.refused-1`. Reads every file once.
+    pub fn open(engine: &Path) -> io::Result<Self> {
+        let engine = &engine.canonicalize()?;
+        let problems = Problems::default();
+        let sources = if engine.join("keyspaces").exists() || !files(engine, &["jnl"])?.is_empty() {
+            fjall::open(engine, &problems)?
+        } else if files(engine, &["sst", "log"])?.is_empty() {
+            return Err(io::Error::other(
+                "it contains no SSTable and no write-ahead log",
+            ));
+        } else {
+            #[cfg(not(feature = "rocksdb"))]
+            return Err(io::Error::other(
+                "it needs a build with the feature `rocksdb`",
+            ));
+            #[cfg(feature = "rocksdb")]
+            rocks::open(engine, &problems)?
+        };
+        Ok(Self { sources, problems })
+    }
+
+    /// Returns each store key of a table with its newest readable value, or with several values if their
+    /// order is unknown. Records include their pieces.
+    pub fn rows(&self, table: Table) -> impl Iterator<Item = (Bytes, Vec<Bytes>)> {
+        let mut scans: Vec<_> = self
+            .sources
+            .iter()
+            .map(|source| source.scan(table as u8))
+            .collect();
+        // The next entry of each scan, by key.
+        let mut heads = BTreeMap::<Bytes, Vec<(usize, Entry)>>::new();
+        let mut consumed: Vec<usize> = (0..scans.len()).collect();
+        let mut previous = Bytes::new();
+        let rows = iter::from_fn(move || {
+            for index in consumed.drain(..) {
+                if let Some(entry) = scans[index].find(|entry| entry.key != previous) {
+                    heads
+                        .entry(entry.key.clone())
+                        .or_default()
+                        .push((index, entry));
+                }
+            }
+            let (key, entries) = heads
+                .pop_first()
+                .filter(|(key, _)| key.starts_with(&[table as u8]))?;
+            previous = key.clone();
+            let key = key.slice_ref(store_key(&key));
+            consumed.extend(entries.iter().map(|(index, _)| *index));
+            let newest = entries.iter().map(|(_, entry)| entry.sequence).max()?;
+            let values: Vec<_> = entries
+                .into_iter()
+                .filter(|(_, entry)| entry.sequence == newest)
+                .filter_map(|(_, entry)| Some(self.with_pieces(table, &key, entry.value?)))
+                .collect();
+            Some((key, values))
+        });
+        rows.filter(|(_, values)| !values.is_empty())
+    }
+
+    /// Returns the files that were found to be partly or wholly unreadable so far, each with the reason.
+    pub fn unreadable(&self) -> BTreeMap<String, String> {
+        self.problems.all()
+    }
+
+    fn with_pieces(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
+        if table != Table::Objects {
+            return head;
+        }
+        let get = |table, key: &[u8]| {
+            if table == Table::Objects {
+                return Ok::<_, Infallible>(Some(head.clone()));
+            }
+            // The key of a piece includes its hash, so any copy is the right one.
+            let key = engine_key(table, key);
+            Ok(self.sources.iter().find_map(|source| source.get(&key)))
+        };
+        let Ok(record) = pieces::complete(key, head.clone(), get);
+        record.unwrap_or(head)
+    }
+}

@@ -1,0 +1,206 @@
+//! Reads fjall's SSTables and journals one by one. Their entries carry sequence numbers.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    sync::Arc,
+};
+
+use bytes::{Buf as _, Bytes};
+use lsm_tree::{
+    Cache, Checksum, CompressionType, DescriptorTable, InternalValue, Slice, Table, table::Scanner,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::source::{Entry, Problems, Source, files};
+
+/// The last bytes of every batch in a journal.
+const TRAILER: &[u8] = b"FJL\x03";
+const CACHE_BYTES: u64 = 32 << 20;
+const OPEN_FILES_MAX: usize = 256;
+
+pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn Source>>> {
+    let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
+    let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
+    let mut sources: Vec<Box<dyn Source>> = Vec::new();
+    let mut loaded = Loaded::default();
+    // Keyspace 0 holds fjall's own settings.
+    for path in files(&engine.join("keyspaces/1/tables"), &[""])? {
+        let recover = || {
+            let (checksum, descriptors) = (Checksum::from_raw(0), Some(descriptors.clone()));
+            Table::recover(
+                path.clone(),
+                checksum,
+                0,
+                0,
+                cache.clone(),
+                descriptors,
+                false,
+                true,
+            )
+        };
+        if let Ok(Ok(table)) = catch_unwind(AssertUnwindSafe(recover)) {
+            let is_intact = table.iter().all(|entry| entry.is_ok());
+            sources.push(Box::new(TableFile(table, problems.clone())));
+            if is_intact {
+                continue;
+            }
+        }
+        problems.add(
+            &path,
+            "it is corrupt or truncated, and was read as far as possible".into(),
+        );
+        // The data blocks come first, and can be read in order without the index or the footer.
+        let scanner = Scanner::new(&path, usize::MAX, CompressionType::Lz4, 0);
+        loaded.extend(
+            scanner
+                .into_iter()
+                .flatten()
+                .map_while(Result::ok)
+                .map(to_entry),
+        );
+    }
+    for path in files(engine, &["jnl"])? {
+        match fs::read(&path).map(|journal| read_journal(&journal, &mut loaded)) {
+            Ok(0) => {}
+            Ok(count) => problems.add(
+                &path,
+                format!("{count} corrupt or incomplete batches were skipped"),
+            ),
+            Err(error) => problems.add(&path, error.to_string()),
+        }
+    }
+    sources.push(Box::new(loaded));
+    Ok(sources)
+}
+
+fn to_entry(entry: InternalValue) -> Entry {
+    Entry {
+        key: Bytes::copy_from_slice(&entry.key.user_key),
+        sequence: entry.key.seqno,
+        value: (!entry.is_tombstone()).then(|| Bytes::copy_from_slice(&entry.value)),
+    }
+}
+
+struct TableFile(Table, Problems);
+
+impl Source for TableFile {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
+        let Self(file, problems) = self;
+        // The iterator continues after a corrupt data block, but repeats the error of an index for ever.
+        let steps = file.metadata.item_count + file.metadata.data_block_count;
+        let entries = file.range(Slice::new(&[table])..).zip(0..steps);
+        Box::new(entries.filter_map(|(entry, _)| {
+            let entry = entry.inspect_err(|error| problems.add(&file.path, error.to_string()));
+            entry.ok().map(to_entry)
+        }))
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        if !self.0.metadata.key_range.contains_key(key) {
+            return None;
+        }
+        // Unlike a point read, this does not need the filter to be intact.
+        let entries = self.0.range(Slice::new(key)..=Slice::new(key));
+        entries
+            .map_while(Result::ok)
+            .find_map(|entry| to_entry(entry).value)
+    }
+}
+
+/// The newest entries of the files that cannot be searched: journals and corrupt SSTables.
+#[derive(Default)]
+struct Loaded(BTreeMap<Bytes, Entry>);
+
+impl Loaded {
+    fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            if self
+                .0
+                .get(&entry.key)
+                .is_none_or(|known| known.sequence <= entry.sequence)
+            {
+                self.0.insert(entry.key.clone(), entry);
+            }
+        }
+    }
+}
+
+impl Source for Loaded {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
+        Box::new(
+            self.0
+                .range(Bytes::from(vec![table])..)
+                .map(|(_, entry)| entry.clone()),
+        )
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.0.get(key)?.value.clone()
+    }
+}
+
+/// Loads the intact batches of a journal, and returns the number of the others.
+fn read_journal(mut journal: &[u8], loaded: &mut Loaded) -> usize {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    let mut skipped = 0;
+    // fjall allocates journals ahead, so they end with zeros.
+    while !journal
+        .chunks(ZEROS.len())
+        .all(|chunk| ZEROS.starts_with(chunk))
+    {
+        if let Some((entries, rest)) = read_batch(journal) {
+            loaded.extend(entries);
+            journal = rest;
+        } else {
+            skipped += 1;
+            let end = journal
+                .windows(TRAILER.len())
+                .position(|bytes| bytes == TRAILER);
+            journal = end.map_or(&[], |at| &journal[at + TRAILER.len()..]);
+        }
+    }
+    skipped
+}
+
+/// Returns the entries of the first batch and the bytes after it, unless that batch is corrupt.
+fn read_batch(journal: &[u8]) -> Option<(Vec<Entry>, &[u8])> {
+    const START: &[u8] = &[1];
+    const ITEM: &[u8] = &[2];
+    const END: &[u8] = &[3];
+    let mut rest = journal.strip_prefix(START)?;
+    let (count, sequence) = (rest.try_get_u32_le().ok()?, rest.try_get_u64_le().ok()?);
+    let body = rest;
+    let mut items = Vec::new();
+    for _ in 0..count {
+        rest = rest.strip_prefix(ITEM)?;
+        let mut header = rest.split_off(..20)?;
+        let (is_deleted, is_compressed) = (header.get_u8() != 0, header.get_u8() != 0);
+        let _keyspace = header.get_u64_le();
+        let key = rest.split_off(..usize::from(header.get_u16_le()))?;
+        let full_bytes = header.get_u32_le() as usize;
+        let value = rest.split_off(..header.get_u32_le() as usize)?;
+        items.push((key, value, is_deleted, is_compressed.then_some(full_bytes)));
+    }
+    let checksum = xxh3_64(&body[..body.len() - rest.len()]).to_le_bytes();
+    let rest = rest
+        .strip_prefix(END)?
+        .strip_prefix(&checksum)?
+        .strip_prefix(TRAILER)?;
+    let entries = items
+        .into_iter()
+        .map(|(key, value, is_deleted, full_bytes)| {
+            let value = match full_bytes {
+                Some(bytes) => lz4_flex::decompress(value, bytes).ok()?,
+                None => value.to_vec(),
+            };
+            Some(Entry {
+                key: Bytes::copy_from_slice(key),
+                sequence,
+                value: (!is_deleted).then(|| value.into()),
+            })
+        });
+    Some((entries.collect::<Option<_>>()?, rest))
+}

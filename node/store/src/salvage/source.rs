@@ -1,0 +1,62 @@
+//! What a salvage needs of each engine's files.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+
+/// One version of an engine key.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) key: Bytes,
+    /// The engine's sequence number, or zero if it does not reveal any.
+    pub(super) sequence: u64,
+    /// `None` if the key was deleted.
+    pub(super) value: Option<Bytes>,
+}
+
+/// One or more files, as a sorted map.
+pub(super) trait Source {
+    /// Returns the readable entries from the start of a table on, by key and then newest first.
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_>;
+
+    fn get(&self, key: &[u8]) -> Option<Bytes>;
+}
+
+/// The first error of each file. Clones share the list.
+#[derive(Clone, Default)]
+pub(super) struct Problems(Arc<Mutex<BTreeMap<String, String>>>);
+
+impl Problems {
+    pub(super) fn add(&self, file: &Path, reason: String) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.entry(file.display().to_string()).or_insert(reason);
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<String, String> {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
+
+/// Returns the entries of `dir` that have one of these extensions, where "" stands for none.
+pub(super) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    if !dir.try_exists()? {
+        return Ok(found);
+    }
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let extension = path.extension().unwrap_or_default();
+        if extensions.iter().any(|wanted| *wanted == extension) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
