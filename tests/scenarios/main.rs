@@ -81,6 +81,7 @@ mod storage;
 mod strong;
 mod swaps;
 mod tokens;
+mod unopenable;
 mod upgrade;
 mod zones;
 

@@ -14,3 +14,4 @@ mod repeats;
 mod round_trip;
 mod stolen;
 mod swap;
+mod unopenable;

@@ -419,6 +419,15 @@ impl World {
         self.processes[node].disk.restore(image);
     }
 
+    /// Starts a stopped node after setting its store aside.
+    pub fn start_without_store(&mut self, node: usize) {
+        self.record_possible_loss(node);
+        self.displaced.insert(node);
+        self.processes[node].directories += 1;
+        self.processes[node].disk.set_store_aside();
+        self.start(node);
+    }
+
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
         self.record_directory_damage(node);

@@ -261,6 +261,11 @@ impl Disk {
         opened
     }
 
+    /// Makes the next start replace the store with an empty one.
+    pub fn set_store_aside(&mut self) {
+        self.worker.engine_mut().refuse_next_open();
+    }
+
     /// Commits a store command at once. A process uses this for the writes at its start.
     pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
         self.worker.execute([command])
