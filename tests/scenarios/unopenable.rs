@@ -206,7 +206,7 @@ fn stores_that_fail_at_random_steps_of_other_rebuilds_lose_no_record() {
                 // The operator has repaired the files.
                 story.world.start(node);
             }
-            story.wait(1 << rng.between(4, 12));
+            story.wait(1 << rng.between(1, 8));
         }
         assert_whole(story);
     }

@@ -6,7 +6,7 @@
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
 //! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start checks it
-//! DIR/engine.refused-N/  quarantined files of an engine that did not open; never read again
+//! DIR/engine.refused-N/  quarantined files of an engine that did not open; only `salvage` reads them
 //! DIR/engine.tail-N      the torn end of a journal; never read again
 //! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
 //! DIR/engine.unfinished-N/  an engine whose creation a crash has interrupted; never read again
@@ -15,7 +15,7 @@
 //! DIR/engine.meta        a copy of the node's own state, see `disk::meta_copy`
 //! ```
 //!
-//! This module deletes only quarantined engines, on request, and ignores all other files in the directory.
+//! This module never deletes a quarantined engine, and ignores all other files in the directory.
 #![expect(
     clippy::disallowed_types,
     reason = "adapters of the real disk may touch files"
@@ -335,18 +335,6 @@ pub(super) fn is_quarantined(path: &Path) -> bool {
     path.file_name()
         .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED))
         .is_some_and(|number| number.parse::<u32>().is_ok())
-}
-
-/// Deletes every `engine.refused-N` in `dir`.
-pub(super) fn delete_quarantined(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if is_quarantined(&path) {
-            tracing::warn!(path = %path.display(), "deleting a corrupt store to make room for the rebuild");
-            fs::remove_dir_all(path)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the path of the file in which an adapter reports corruption to the next start.

@@ -91,11 +91,6 @@ impl DiskEngine {
         entries.any(|entry| crate::directory::is_quarantined(&entry.path()))
     }
 
-    /// Deletes the stores that were set aside in `dir`, with any data that only they hold.
-    pub fn delete_set_aside(dir: &Path) -> io::Result<()> {
-        crate::directory::delete_quarantined(dir)
-    }
-
     fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, Opened), OpenError> {
         let directory = Directory::open(dir, options)?;
         let existed = directory.engine().exists();

@@ -18,6 +18,7 @@ mod maintenance;
 mod manifest;
 mod readable;
 mod repair;
+pub(crate) mod salvage;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;

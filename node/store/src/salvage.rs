@@ -5,9 +5,7 @@
 //! must never be served or merged without an operator's decision.
 
 mod fjall;
-#[cfg(feature = "rocksdb")]
-mod rocks;
-mod source;
+pub(crate) mod source;
 
 use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 
@@ -40,7 +38,7 @@ impl Salvage {
                 "it needs a build with the feature `rocksdb`",
             ));
             #[cfg(feature = "rocksdb")]
-            rocks::open(engine, &problems)?
+            crate::rocks::salvage::open(engine, &problems)?
         };
         Ok(Self { sources, problems })
     }

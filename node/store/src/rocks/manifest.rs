@@ -39,14 +39,49 @@ pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()>
         }
         // Readers skip zeros up to the end of a block, so the edit never has to be split.
         log.resize(log.len().next_multiple_of(BLOCK_BYTES), 0);
-        let crc = crc32c::crc32c(&body)
-            .rotate_right(15)
-            .wrapping_add(CRC_MASK_DELTA);
-        log.extend(crc.to_le_bytes());
-        log.extend(&(body.len() - 1).to_le_bytes()[..2]);
-        log.extend(body);
+        log.extend(record(&body));
     }
     fs::write(path, log)
+}
+
+/// Writes a MANIFEST that lists only the SSTable with this number and size, whatever its keys are.
+pub(super) fn create_for_table(engine: &Path, number: u64, bytes: u64) -> io::Result<()> {
+    const LOG_NUMBER: u64 = 2;
+    const NEXT_FILE_NUMBER: u64 = 3;
+    const LAST_SEQUENCE: u64 = 4;
+    const NEW_FILE: u64 = 100;
+    const SEQUENCE_MAX: u64 = 1 << 55;
+    // A bound is its length, a key of one byte, its type, and seven bytes of sequence number.
+    let bound = |key| [9, key, 1, 0, 0, 0, 0, 0, 0, 0];
+    let level = 0;
+    let fields: [&[u64]; 7] = [
+        &[LOG_NUMBER, 0],
+        &[NEXT_FILE_NUMBER, number + 1],
+        &[LAST_SEQUENCE, SEQUENCE_MAX],
+        &[NEW_FILE, level, number, bytes],
+        &bound(0),
+        &bound(0x7f),
+        &[0, SEQUENCE_MAX],
+    ];
+    let mut body = vec![FULL];
+    for number in fields.concat() {
+        put_varint(&mut body, number);
+    }
+    fs::write(engine.join("MANIFEST-000001"), record(&body))?;
+    fs::write(engine.join("CURRENT"), "MANIFEST-000001\n")
+}
+
+/// Returns the record for a kind and its data.
+fn record(body: &[u8]) -> Vec<u8> {
+    let crc = crc32c::crc32c(body)
+        .rotate_right(15)
+        .wrapping_add(CRC_MASK_DELTA);
+    [
+        &crc.to_le_bytes(),
+        &(body.len() - 1).to_le_bytes()[..2],
+        body,
+    ]
+    .concat()
 }
 
 /// Returns the length of the log without an edit that a crash has left incomplete.

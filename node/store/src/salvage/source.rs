@@ -11,16 +11,16 @@ use bytes::Bytes;
 
 /// One version of an engine key.
 #[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) key: Bytes,
+pub(crate) struct Entry {
+    pub(crate) key: Bytes,
     /// The engine's sequence number, or zero if it does not reveal any.
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// `None` if the key was deleted.
-    pub(super) value: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
 }
 
 /// One or more files, as a sorted map.
-pub(super) trait Source {
+pub(crate) trait Source {
     /// Returns the readable entries from the start of a table on, by key and then newest first.
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_>;
 
@@ -29,15 +29,15 @@ pub(super) trait Source {
 
 /// The first error of each file. Clones share the list.
 #[derive(Clone, Default)]
-pub(super) struct Problems(Arc<Mutex<BTreeMap<String, String>>>);
+pub(crate) struct Problems(Arc<Mutex<BTreeMap<String, String>>>);
 
 impl Problems {
-    pub(super) fn add(&self, file: &Path, reason: String) {
+    pub(crate) fn add(&self, file: &Path, reason: String) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(file.display().to_string()).or_insert(reason);
     }
 
-    pub(super) fn all(&self) -> BTreeMap<String, String> {
+    pub(crate) fn all(&self) -> BTreeMap<String, String> {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -46,7 +46,7 @@ impl Problems {
 }
 
 /// Returns the entries of `dir` that have one of these extensions, where "" stands for none.
-pub(super) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     if !dir.try_exists()? {
         return Ok(found);

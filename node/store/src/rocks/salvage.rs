@@ -1,0 +1,153 @@
+//! Reads RocksDB's files through symbolic links in temporary directories.
+//!
+//! `RepairDB` combines the intact SSTables and the write-ahead logs into one database. It rejects a whole
+//! SSTable for one corrupt block, so each rejected file becomes a database of its own.
+
+use std::{
+    ffi::OsStr,
+    fs, io,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use quorate_core::model::key::successor;
+use rocksdb::{DB, InfoLogger, LogLevel, Options};
+use tempfile::TempDir;
+
+use super::{
+    database::Database,
+    manifest,
+    readable::{Part, parts},
+};
+use crate::{
+    disk::adapter::View as _,
+    salvage::source::{Entry, Problems, Source, files},
+};
+
+const OPEN_FILES_MAX: i32 = 256;
+
+pub(crate) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn Source>>> {
+    let options = options(engine, problems)?;
+    // Only the MANIFEST can tell that an SSTable is missing.
+    let original = link_all(&files(engine, &["sst", ""])?)?;
+    if let Err(error) = DB::open_for_read_only(&options, original.path(), false) {
+        let named = error.as_ref().split([' ', ':', ',']).map(Path::new);
+        let tables = named.filter(|path| path.extension() == Some("sst".as_ref()));
+        for file in tables
+            .map(|path| engine.join(name(path)))
+            .filter(|file| !file.exists())
+        {
+            problems.add(&file, "it is missing".into());
+        }
+    }
+
+    let links = link_all(&files(engine, &["sst", "log"])?)?;
+    DB::repair(&options, links.path()).map_err(io::Error::other)?;
+    let rejected = files(&links.path().join("lost"), &["sst"])?;
+    let open = |links: TempDir, origin: &Path| -> io::Result<Box<dyn Source>> {
+        let db = DB::open_for_read_only(&options, links.path(), false).map_err(io::Error::other)?;
+        Ok(Box::new(Linked {
+            db: Database::ReadOnly(db.into()),
+            origin: origin.to_owned(),
+            problems: problems.clone(),
+            _links: links,
+        }))
+    };
+    let mut sources = vec![open(links, engine)?];
+    for file in rejected.iter().map(|link| engine.join(name(link))) {
+        match link_as_database(&file).and_then(|links| open(links, &file)) {
+            Ok(source) => {
+                problems.add(
+                    &file,
+                    "it is corrupt, and was read as far as possible".into(),
+                );
+                sources.push(source);
+            }
+            Err(error) => problems.add(&file, format!("none of it can be read ({error})")),
+        }
+    }
+    Ok(sources)
+}
+
+fn options(engine: &Path, problems: &Problems) -> io::Result<Options> {
+    let options = Options::default().get_options_from_string("merge_operator=UInt64AddOperator");
+    let mut options = options.map_err(io::Error::other)?;
+    options.set_max_open_files(OPEN_FILES_MAX);
+    let (engine, problems) = (engine.to_owned(), problems.clone());
+    // `RepairDB` reports the skipped parts of a write-ahead log only here, as "Log #7: dropping 9 bytes".
+    options.set_info_logger(InfoLogger::new_callback_logger(
+        LogLevel::Warn,
+        move |_, text| {
+            if let Some((_, rest)) = text.split_once("Log #")
+                && let Some((number, reason)) = rest.split_once(": ")
+            {
+                problems.add(
+                    &engine.join(format!("{number:0>6}.log")),
+                    reason.trim_end().into(),
+                );
+            }
+        },
+    ));
+    Ok(options)
+}
+
+fn name(path: &Path) -> &OsStr {
+    path.file_name().unwrap_or_default()
+}
+
+/// Creates a temporary directory that only its owner can read, because it will hold the contents of the logs.
+fn link_all(files: &[PathBuf]) -> io::Result<TempDir> {
+    let private = fs::Permissions::from_mode(0o700);
+    let links = tempfile::Builder::new()
+        .prefix("quorate-salvage")
+        .permissions(private)
+        .tempdir()?;
+    for file in files {
+        symlink(file, links.path().join(name(file)))?;
+    }
+    Ok(links)
+}
+
+/// Creates a database that consists of one SSTable. RocksDB's C API has no reader for single files.
+fn link_as_database(file: &Path) -> io::Result<TempDir> {
+    let (links, number) = (link_all(&[])?, 2);
+    symlink(file, links.path().join(format!("{number:06}.sst")))?;
+    manifest::create_for_table(links.path(), number, file.metadata()?.len())?;
+    Ok(links)
+}
+
+struct Linked {
+    db: Database,
+    /// The path under which errors are reported.
+    origin: PathBuf,
+    problems: Problems,
+    // Must follow `db`, so that the database is closed before its files are deleted.
+    _links: TempDir,
+}
+
+impl Source for Linked {
+    fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_> {
+        let parts = parts(&self.db, vec![table]..vec![table + 1]);
+        Box::new(parts.filter_map(|part| match part {
+            Part::Row((key, value)) => Some(Entry {
+                key,
+                sequence: 0,
+                value: Some(value),
+            }),
+            Part::Unreadable(_, error) => {
+                self.problems.add(&self.origin, error.to_string());
+                None
+            }
+        }))
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        if let Ok(Some(value)) = self.db.get(key) {
+            return Some(value);
+        }
+        // A point read relies on the filters, and on an order of the files that `RepairDB` has only guessed.
+        let mut entries = self.db.range(key.to_vec()..successor(key).into(), false);
+        Some(entries.next()?.ok()?.1)
+    }
+}
