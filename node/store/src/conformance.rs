@@ -2,7 +2,8 @@
 
 pub(crate) mod child;
 mod faults;
-pub(crate) mod injection;
+mod injection;
+pub(crate) mod support;
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -26,7 +26,8 @@ use rand_pcg::Pcg64Mcg;
 
 use super::{
     child::{small_disk, this_test},
-    injection::{Block, Level, Resource, Store, compact, options, until},
+    injection::{Resource, Store, options},
+    support::{Block, Level, compact, until},
 };
 use crate::{Bounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};
 

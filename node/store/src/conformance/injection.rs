@@ -1,15 +1,9 @@
 //! Injects the same faults into the simulated store and into the files of the real engines.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "tests that corrupt real files, and wait for threads"
-)]
 
 use std::{
     env, fs,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -21,25 +15,11 @@ use quorate_core::storage::{
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
+use super::support::{Block, Level, find};
 use crate::{
     Bounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
     memory::Rot,
 };
-
-/// Where an SSTable is in its tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Level {
-    First,
-    Middle,
-    Last,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Block {
-    Data,
-    Index,
-    Filter,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resource {
@@ -62,28 +42,6 @@ pub(super) fn options(engine: Option<EngineKind>) -> DiskOptions {
         disk_low_bytes: 0,
         ..DiskOptions::default()
     }
-}
-
-pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_mins(2);
-    while !is_so() {
-        assert!(Instant::now() < limit, "{what}: never");
-        thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// Compacts the whole store, and returns the error if that fails.
-pub(crate) fn compact(engine: &DiskEngine) -> Option<String> {
-    let wish = engine.reader.compaction().fulfilled + 1;
-    engine.reader.compact(wish);
-    until("the compaction ends", || {
-        engine.reader.compaction().fulfilled == wish
-    });
-    engine.reader.compaction().failure
-}
-
-pub(crate) fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
-    (0..bytes.len()).find(|at| bytes[*at] == pattern[0] && bytes[*at..].starts_with(pattern))
 }
 
 impl Store {

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     Bounds, DiskEngine, Durability, Engine as _, Persist, Worker,
-    conformance::injection::{Block, Level, until},
+    conformance::support::{Block, Level, until},
     free_bytes,
 };
 

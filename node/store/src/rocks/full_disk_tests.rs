@@ -11,7 +11,7 @@ use crate::{
     CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist,
     conformance::{
         child::{DISK_BYTES, small_disk},
-        injection::{compact, until},
+        support::{compact, until},
     },
 };
 

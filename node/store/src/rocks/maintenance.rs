@@ -1,4 +1,4 @@
-//! The maintenance thread on RocksDB: it runs repairs, watches the WAL, and compacts ranges with much garbage.
+//! The maintenance thread on RocksDB: it runs repairs, watches the WAL, and compacts away garbage.
 
 use std::{error::Error, mem, time::Duration};
 

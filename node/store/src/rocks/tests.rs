@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     Bounds, DiskEngine, Engine as _, EngineKind, Opened, Persist,
-    conformance::injection::{Block, Level, compact, find, until},
+    conformance::support::{Block, Level, compact, find, until},
     directory::corruption_report,
     options::MIB,
 };
