@@ -18,10 +18,12 @@ impl ClusterVersion {
     pub const V1: Self = Self(1);
     /// The formats of release 0.4.
     pub const V2: Self = Self(2);
+    /// The formats of release 0.5.
+    pub const V3: Self = Self(3);
     /// The oldest version in which this release can run.
     pub const OLDEST: Self = Self::V1;
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// Returns the version with this number, which may belong to a later release.
     #[must_use]

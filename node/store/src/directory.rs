@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The newest format of data directories that this release reads and writes.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 /// The format at cluster version 1; each further version adds one. A new directory starts with it, because
 /// its node may be joining a cluster that can still be rolled back.
 const FIRST_FORMAT: u32 = 3;
@@ -458,14 +458,14 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 5\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 6\n").unwrap();
         let error = Directory::open(dir.path(), DiskOptions::default()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 5, .. }),
+            matches!(error, OpenError::Newer { found: 6, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 5\n");
+        assert_eq!(left, "quorate store 6\n");
     }
 
     #[test]

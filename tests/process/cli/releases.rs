@@ -91,7 +91,7 @@ fn start(release: &str) -> Dev {
 fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
     let dev = start("0.3.0");
     check_cluster(&dev);
-    finalize(&dev);
+    finalize(&dev, 1, "");
     check_token(&dev);
 }
 
@@ -132,9 +132,10 @@ fn check_token(dev: &Dev) {
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
 }
 
-/// Checks that the directories keep the format of 0.3.0 until the upgrade is finalized.
-fn finalize(dev: &Dev) {
-    let check = |upgrade: &str, version: u8, format: &str| {
+/// Checks that the directories keep the format of cluster version `from` until the upgrade is finalized.
+fn finalize(dev: &Dev, from: u8, engine_suffix: &str) {
+    let check = |upgrade: &str, version: u8| {
+        let format = format!("quorate store {}{engine_suffix}\n", version + 2);
         wait_until("the status shows the state of the upgrade", || {
             let status = dev.ok(&words("cluster status")).json;
             status["upgrade"] == upgrade && status["cluster_version"] == version
@@ -144,9 +145,9 @@ fn finalize(dev: &Dev) {
             assert_eq!(found.unwrap(), format);
         }
     };
-    check("ready", 1, "quorate store 3\n");
+    check("ready", from);
     dev.ok(&words("cluster finalize --yes"));
-    check("finalized", 2, "quorate store 4\n");
+    check("finalized", 3);
 }
 
 #[test]
@@ -202,6 +203,7 @@ fn a_cluster_of_0_4_0_starts(engine: &str) {
     let dev = start(&format!("0.4.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
+    finalize(&dev, 2, if engine == "fjall" { "" } else { " rocksdb" });
 }
 
 #[test]

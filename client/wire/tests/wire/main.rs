@@ -485,7 +485,7 @@ fn hello_and_its_answer_have_these_bytes() {
     assert_eq!(
         hex(&encoded),
         "45000000e80300010000000000000000\
-         85a970726f746f5f6d696e01a970726f746f5f6d617802a7636c7573746572c410000000\
+         85a970726f746f5f6d696e01a970726f746f5f6d617803a7636c7573746572c410000000\
          00000000000000000000000007a46e616d65a26331aa72696e675f65706f636803"
     );
     assert_eq!(decode_body::<Hello>(&encoded[16..]).unwrap(), hello);

@@ -21,6 +21,13 @@ impl Gate {
         }
     }
 
+    const fn v3(feature: &'static str) -> Self {
+        Self {
+            since: ClusterVersion::V3,
+            feature,
+        }
+    }
+
     /// True if a cluster at `version` may use this format.
     #[must_use]
     pub fn is_open(self, version: ClusterVersion) -> bool {
