@@ -362,17 +362,10 @@ impl ForwardOp {
     }
 
     /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
-    /// write. Errors that every coordinator would return stay as they are.
+    /// write. This node has validated the request, so even `invalid_argument` depends on the coordinator's
+    /// own record, clock or configuration. Only a rejection that a strong key has stored binds all attempts.
     fn to_unknown_outcome(&self, error: ErrorBody) -> ErrorBody {
-        let is_definite = matches!(
-            error.code,
-            ErrorCode::InvalidArgument
-                | ErrorCode::BadContext
-                | ErrorCode::Denied
-                | ErrorCode::UnknownOutcome
-        );
-        // Nodes may differ on whether a date is in the future.
-        if is_definite && error.limit != Some(Limit::FutureDate) {
+        if error.definite || error.code == ErrorCode::UnknownOutcome {
             return error;
         }
         let key = &self.coordinators.record_key;
@@ -431,15 +424,12 @@ impl ForwardOp {
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
         if self.coordinators.are_proposers
-            && matches!(&response, Response::Error(error) if is_condition_failure(error.code))
+            && matches!(&response, Response::Error(error) if depends_on_value(error.code))
+            && self.attempts.last() != Some(&attempt)
         {
-            // For a strong key, only a retry stores its failed condition as the operation's outcome. So
-            // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
-            // because a later attempt may still succeed.
-            if self.attempts.last() != Some(&attempt) {
-                return self.wait();
-            }
-            return cx.finish(self.origin, response);
+            // For a strong key, only a retry stores its rejection as the operation's outcome. Ignore the
+            // rejection of an earlier attempt, because a later attempt may still succeed.
+            return self.wait();
         }
         if let Response::Error(error) = &response
             && matches!(
@@ -547,8 +537,11 @@ impl ForwardOp {
 }
 
 /// True for the errors with which a strong key refuses an operation because of its state.
-const fn is_condition_failure(code: ErrorCode) -> bool {
-    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
+const fn depends_on_value(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::Conflict | ErrorCode::NotFound | ErrorCode::InvalidArgument
+    )
 }
 
 impl Operation for ForwardOp {

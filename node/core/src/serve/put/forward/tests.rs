@@ -186,22 +186,46 @@ fn if_all_replicas_refuse_the_write_is_not_applied() {
 }
 
 #[test]
-fn after_a_silent_replica_a_refusal_proves_nothing() {
-    let (mut fixture, put, first) = forwarding();
-    fixture.pass(2_000);
-    let second = forwarded(&mut fixture).remove(0);
-    assert_ne!(second.to, first.to);
-    refuse(&mut fixture, &second, ErrorCode::Conflict);
-    assert_eq!(fixture.code(put), "unknown_outcome");
+fn rejection_after_an_unanswered_attempt_becomes_unknown_outcome() {
+    for code in [
+        ErrorCode::Conflict,
+        ErrorCode::InvalidArgument,
+        ErrorCode::BadContext,
+        ErrorCode::Denied,
+    ] {
+        let (mut fixture, put, first) = forwarding();
+        fixture.pass(2_000);
+        let second = forwarded(&mut fixture).remove(0);
+        assert_ne!(second.to, first.to);
+        refuse(&mut fixture, &second, code);
+        assert_eq!(fixture.code(put), "unknown_outcome", "{code:?}");
+    }
 }
 
 #[test]
-fn what_every_replica_would_refuse_is_refused_for_certain() {
-    let (mut fixture, put, _) = forwarding();
-    fixture.pass(2_000);
-    let second = forwarded(&mut fixture).remove(0);
-    refuse(&mut fixture, &second, ErrorCode::BadContext);
-    assert_eq!(fixture.code(put), "bad_context");
+fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
+    for code in [
+        ErrorCode::Conflict,
+        ErrorCode::NotFound,
+        ErrorCode::InvalidArgument,
+    ] {
+        for (definite, expected) in [(true, code), (false, ErrorCode::UnknownOutcome)] {
+            let mut fixture = with_strong(3);
+            let key = strong_key(&fixture, |_| true);
+            let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+            let first = forwarded(&mut fixture).remove(0);
+            fixture.pass(2_000);
+            let last = forwarded(&mut fixture).pop().unwrap();
+            refuse(&mut fixture, &first, code);
+            assert_eq!(fixture.reply(put), None, "a later attempt may succeed");
+            let error = ErrorBody {
+                definite,
+                ..ErrorBody::new(code, "no")
+            };
+            answer(&mut fixture, &last, Response::Error(error));
+            assert_eq!(fixture.code(put), expected.as_str());
+        }
+    }
 }
 
 #[test]
