@@ -4,6 +4,8 @@
 //! Others may be able to write there. So only regular files are opened, never through a link, and no existing
 //! file is written to. The files of an encrypted backup have `.age` after the names that callers use.
 
+#[cfg(any(feature = "object-store", test))]
+mod environment;
 #[cfg(feature = "object-store")]
 mod objects;
 

@@ -22,6 +22,8 @@ use object_store::{
 use tokio::runtime::{self, Runtime};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::environment::provider_settings;
+
 #[derive(Debug)]
 pub(super) struct Objects {
     store: Box<dyn ObjectStore>,
@@ -40,7 +42,7 @@ impl Objects {
         // already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = url.parse().map_err(io::Error::other)?;
-        let settings = env::vars().map(|(name, value)| (name.to_ascii_lowercase(), value));
+        let settings = provider_settings(env::vars_os());
         let (store, prefix) = parse_url_opts(&url, settings)?;
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
