@@ -421,6 +421,9 @@ pub struct NodeStatus {
     /// The other long jobs that run on the node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<NodeJob>,
+    /// For each transfer, rebuild or refill that makes no progress, a sentence that says what it waits for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalls: Vec<String>,
     /// What keeps the node from collecting the tombstones that are due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gc_blocker: Option<GcBlocker>,

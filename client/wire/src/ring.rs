@@ -201,6 +201,9 @@ pub struct TransferRow {
     /// A node from which the member still needs data, and which it cannot reach.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_source: Option<String>,
+    /// What the member's transfers are waiting for, if they make no progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
 }
 
 /// The state of the ring: the answer to every ring request but `Plan`.

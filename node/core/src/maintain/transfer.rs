@@ -8,6 +8,7 @@
 //! - `queue` says which transfers run now.
 //! - `progress` keeps the cursors of one plan, and says which of them outlast a restart or an epoch.
 //! - `pull` runs one transfer: a pipeline of `fetch`, which gets the pages, and `merge`, which stores them.
+//! - `stall` describes what a plan without progress is waiting for.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).
 
@@ -17,5 +18,6 @@ pub(crate) mod plan;
 mod progress;
 pub(crate) mod pull;
 pub(crate) mod queue;
+pub(crate) mod stall;
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_ring::{ClusterVersion, NodeId, RingEpoch};
-use quorate_wire::{ConditionKind, JobProgress};
+use quorate_wire::{ConditionKind, JobProgress, Limit};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -45,6 +45,41 @@ pub struct Progress {
     /// The unreachable source of an unfinished transfer. Needs the gate `STALL_REPORTS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_source: Option<NodeId>,
+    /// Why the transfers make no progress. Needs the gate `TRANSFER_STALLS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stall: Option<Stall>,
+}
+
+/// What a transfer that makes no progress is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stall {
+    /// The node from which the transfer pulls.
+    pub source: NodeId,
+    /// Why no page is stored.
+    pub cause: StallCause,
+}
+
+/// Why a transfer stores no page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StallCause {
+    /// The source is down or partitioned away.
+    Unreachable,
+    /// The source is reachable, but sends no page.
+    NoResponse,
+    /// The source has too many range reads in progress.
+    SourceBusy,
+    /// The source's store fails to read the range.
+    SourceUnreadable,
+    /// The source is quarantining its records.
+    SourceNotReady,
+    /// The page has a corrupt record, or predates a tombstone collection.
+    InvalidPage,
+    /// The receiver rejects the page because of this limit, such as a full disk.
+    Limit(Limit),
+    /// The receiver's store has not completed a scan or a write.
+    OwnDisk,
+    /// The governor pauses the transfer in favour of clients.
+    Throttled,
 }
 
 /// A request that a node answers once it has adopted a cluster configuration.

@@ -55,6 +55,9 @@ impl Gate {
 /// The fields of a progress report that say why a ring change is stalled.
 pub const STALL_REPORTS: Gate = Gate::v2("reporting why a ring change is stalled");
 
+/// The field of a progress report that says what its transfers are waiting for.
+pub const TRANSFER_STALLS: Gate = Gate::v3("reporting why a transfer is stalled");
+
 /// The request that restores a key from a backup.
 pub const RESTORE: Gate = Gate::v2("restoring a backup");
 

@@ -17,7 +17,7 @@ use quorate_wire::{
 use crate::{
     cluster::{access::AccessTable, hedging::Hedging, pending::ReplicaReport},
     effect::api::{Gauges, Moment},
-    maintain::transfer::plan::Reason,
+    maintain::transfer::{plan::Reason, stall},
     message::{BucketId, anti_entropy::PairReport, hint::HintTotals, ring::Progress},
     node::parts::Parts,
     runtime::context::Shared,
@@ -596,6 +596,11 @@ impl<'a> View<'a> {
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
         let mut unreachable = self.shared.cluster.host_status.unreachable.clone();
         unreachable.retain(|(name, _)| !self.reaches(NodeId::of_name(name)));
+        let rebuilding = self
+            .shared
+            .cluster
+            .must_rebuild(self.shared.replica.identity())
+            || self.is_rebuilding();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
             id: Some(self.shared.replica.identity().uuid.to_string()),
@@ -629,15 +634,16 @@ impl<'a> View<'a> {
                 .mono
                 .since(self.shared.cluster.started)
                 .as_secs(),
-            rebuilding: self
-                .shared
-                .cluster
-                .must_rebuild(self.shared.replica.identity())
-                || self.is_rebuilding(),
+            rebuilding,
             behind_keys,
             site_lags: self.site_lags(),
             building: self.parts.indexes.builds_in_progress(&self.shared.cluster),
             jobs: self.jobs(),
+            stalls: stall::report(
+                &self.shared.cluster,
+                &self.parts.rebalance.transfers,
+                rebuilding,
+            ),
             gc_blocker: self.gc_blocker(),
             conditions: self.conditions(),
             removed_but_running: self.shared.cluster.removed_but_running(),

@@ -10,6 +10,8 @@ use quorate_wire::JobProgress;
 
 /// The rate is an average over one to two of these intervals.
 const INTERVAL: Duration = Duration::from_secs(15);
+/// After this time without a step, the earlier rate no longer predicts the time left.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 const MILLION: u32 = 1_000_000;
 
 /// The progress of one job.
@@ -60,6 +62,10 @@ impl Meter {
         self.latest.bytes
     }
 
+    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
+        now.since(self.latest.at) >= STALLED_AFTER
+    }
+
     pub(crate) fn progress(&self, now: Instant) -> JobProgress {
         let Self { latest, base, .. } = self;
         let ms = now.since(base.at).as_millis();
@@ -71,7 +77,9 @@ impl Meter {
             bytes: latest.bytes,
             millionths: latest.millionths,
             bytes_per_second: rate.and_then(|rate| rate.try_into().ok()).unwrap_or(0),
-            seconds_left: ms_left.and_then(|ms| ms.div_ceil(1_000).try_into().ok()),
+            seconds_left: ms_left
+                .filter(|_| !self.is_stalled(now))
+                .and_then(|ms| ms.div_ceil(1_000).try_into().ok()),
         }
     }
 }
@@ -111,5 +119,6 @@ mod tests {
         }
         assert_eq!(meter.progress(at(100)).bytes_per_second, 10);
         assert_eq!(meter.progress(at(1_000)).bytes_per_second, 0);
+        assert_eq!(meter.progress(at(105)).seconds_left, None);
     }
 }

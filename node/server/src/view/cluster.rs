@@ -174,6 +174,8 @@ struct NodeView<'a> {
     draining: bool,
     building: &'a [IndexBuild],
     jobs: &'a [NodeJob],
+    /// What each transfer, rebuild or refill that makes no progress is waiting for.
+    stalls: &'a [String],
     repaired: u64,
     gaps: u64,
     #[serde(rename = "quarantined")]
@@ -226,6 +228,7 @@ impl<'a> NodeView<'a> {
             draining: node.draining,
             building: &node.building,
             jobs: &node.jobs,
+            stalls: &node.stalls,
             repaired: node.repaired,
             gaps: node.gaps,
             quarantine: node.quarantine,

@@ -115,6 +115,9 @@ pub fn stalls(ring: &RingStatus) -> Vec<String> {
                  between them"
             ));
         }
+        if let (Some(awaited), None) = (&row.waits_for, &row.unreachable_source) {
+            stalls.push(format!("the transfer on {node} waits for {awaited}"));
+        }
     }
     stalls
 }
@@ -162,5 +165,7 @@ mod tests {
         assert!(said.contains("waits for n1: the disk hangs"), "{said}");
         let said = delay_with(|[_, new]| new.unreachable_source = Some("n1".to_owned()));
         assert!(said.contains("n4 waits for data from n1"), "{said}");
+        let said = delay_with(|[_, new]| new.waits_for = Some("its own disk".to_owned()));
+        assert_eq!(said, "the transfer on n4 waits for its own disk");
     }
 }

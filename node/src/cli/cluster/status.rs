@@ -50,7 +50,13 @@ impl StatusArgs {
                 && let Ok(ring) = client.admin().transfers().await
                 && ring.state != Phase::Stable
             {
-                lines.push(format!("ring change: {}", delay(&ring)));
+                let delay = delay(&ring);
+                // A stalled transfer is reported both by its node and by the ring.
+                lines.retain(|line| {
+                    line.strip_prefix("! ")
+                        .is_none_or(|remark| !delay.contains(remark))
+                });
+                lines.push(format!("ring change: {delay}"));
             }
             Ok(Rendered {
                 json: view::json(StatusView::new(&status)),
@@ -311,6 +317,7 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
              all their other replicas are up and the ring is stable"
         ));
     }
+    remarks.extend_from_slice(&node.stalls);
     if node.rebuilding {
         remarks.push(format!(
             "{name} is rebuilding: its replicas do not count towards read quorums"

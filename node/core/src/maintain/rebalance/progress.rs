@@ -25,7 +25,7 @@ use crate::{
         RpcId,
         ring::{Progress, RingMessage},
     },
-    model::gate::STALL_REPORTS,
+    model::gate::{STALL_REPORTS, TRANSFER_STALLS},
     replica::Replica,
     runtime::{context::Cx, governor::Governor, operation::Operations},
     serve::admin::maintenance::share,
@@ -63,6 +63,7 @@ impl RingChange {
             directory.schedule_recheck(cx);
         }
         if self.next_report <= cx.now.mono {
+            self.transfers.update_stalls(cx.cluster, operations);
             self.send_due_reports(cx);
             self.cancel_abandoned_load(cx, directory);
         }
@@ -125,6 +126,10 @@ impl RingChange {
                 .transfers
                 .unreachable_source(cluster)
                 .filter(|_| reports_stalls),
+            stall: self
+                .transfers
+                .stall(Reason::RingChange, cluster.now.mono)
+                .filter(|_| TRANSFER_STALLS.is_open(cluster.version())),
         }
     }
 

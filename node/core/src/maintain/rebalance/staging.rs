@@ -37,6 +37,7 @@ use crate::{
             voting::VotersUp,
         },
         transfer::plan::participants,
+        transfer::stall,
     },
     message::{Principal, RpcId, ring::RingMessage},
     runtime::{
@@ -474,6 +475,7 @@ impl RingChange {
                 unreachable_source: report
                     .unreachable_source
                     .map(|source| cx.cluster.name(source)),
+                waits_for: report.stall.map(|found| stall::describe(cx.cluster, found)),
             }
         });
         RingStatus {

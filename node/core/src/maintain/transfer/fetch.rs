@@ -13,10 +13,13 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::{merge::Page, plan::Transfer};
+use super::{merge::Page, plan::Transfer, stall};
 use crate::{
     effect::outbox::Purpose,
-    message::range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+    message::{
+        range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+        ring::StallCause,
+    },
     model::key::successor,
     replica::{OpHandle, absence::Watch, hash::Hasher},
     runtime::{
@@ -72,6 +75,8 @@ pub(super) struct Fetcher {
     window: Option<Window>,
     page_bytes: usize,
     step: FetchStep,
+    /// Why the last request brought no page.
+    pub(super) failure: Option<StallCause>,
     /// When the work on the current page began.
     begun: Instant,
     /// When the pause ends, or the step is repeated.
@@ -97,6 +102,7 @@ impl Fetcher {
             window: None,
             page_bytes,
             step: FetchStep::Paused,
+            failure: None,
             begun: cx.now.mono,
             due: cx.now.mono,
         }
@@ -105,6 +111,14 @@ impl Fetcher {
     /// True if the last page has arrived.
     pub(super) fn is_complete(&self) -> bool {
         self.unfetched.is_empty()
+    }
+
+    pub(super) const fn waits_for(&self) -> StallCause {
+        match self.step {
+            FetchStep::Paused => StallCause::Throttled,
+            FetchStep::Scanning(_) => StallCause::OwnDisk,
+            FetchStep::Asking => StallCause::NoResponse,
+        }
     }
 
     /// Forgets all requests, and fetches `keys` after a pause.
@@ -120,6 +134,7 @@ impl Fetcher {
     pub(super) fn fetch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.step == FetchStep::Asking {
+            self.failure = Some(StallCause::NoResponse);
             self.call.resend(cx);
             self.due = now + cx.limits.replica_limit_max * 2;
             return;
@@ -221,7 +236,9 @@ impl Fetcher {
 
     /// Returns the next page, if this reply has it.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<Page> {
-        let (_, Ok(page)) = self.call.accept(cx, reply)? else {
+        let (_, page) = self.call.accept(cx, reply)?;
+        self.failure = page.as_ref().err().map(stall::cause_of);
+        let Ok(page) = page else {
             self.retry(cx, self.unfetched.clone());
             return None;
         };

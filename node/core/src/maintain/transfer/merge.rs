@@ -11,7 +11,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::event::{Event, Mark},
-    message::range::Row,
+    message::{range::Row, ring::StallCause},
     model::gc_epoch::GcEpoch,
     replica::{Caller, Done, Job, Location, Merge, OpHandle, Refusal, absence::Watch},
     runtime::context::Cx,
@@ -55,6 +55,8 @@ pub(super) struct PageMerger {
     /// could be refused every time. It doubles with each stored page.
     slice_keys: usize,
     is_refused: bool,
+    /// Why the last page was not stored.
+    pub(super) failure: Option<StallCause>,
 }
 
 impl PageMerger {
@@ -67,6 +69,7 @@ impl PageMerger {
             taken: 0,
             slice_keys: cx.limits.slice_keys(),
             is_refused: false,
+            failure: None,
         }
     }
 
@@ -78,6 +81,9 @@ impl PageMerger {
             Done::Refused(Refusal::Limit(_) | Refusal::StaleGcEpoch)
         );
         self.taken += usize::from(!matches!(done, Done::Refused(Refusal::Limit(_))));
+        if let Done::Refused(Refusal::Limit(limit)) = done {
+            self.failure = Some(StallCause::Limit(*limit));
+        }
         self.in_flight -= 1;
         self.in_flight == 0
     }
@@ -88,11 +94,14 @@ impl PageMerger {
             if std::mem::take(&mut self.is_refused) {
                 if self.taken < self.submitted {
                     self.slice_keys = self.taken.max(1);
+                } else {
+                    self.failure = Some(StallCause::InvalidPage);
                 }
                 return Merged::Refused;
             }
             if page.rows.as_slice().is_empty() {
                 self.slice_keys = (self.slice_keys * 2).min(cx.limits.slice_keys());
+                self.failure = None;
                 return Merged::Complete;
             }
             if page.rows.len() > self.slice_keys {

@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::plan::{Reason, Transfer};
 use crate::{
     cluster::Cluster,
+    message::ring::Stall,
     runtime::meter::Meter,
     storage::{RecordKey, checkpoint::Checkpoint, scan::token_of},
 };
@@ -43,6 +44,7 @@ pub(super) struct Plan {
     tokens: u128,
     tokens_done: u128,
     pub(super) meter: Meter,
+    pub(super) stall: Option<Stall>,
     pub(super) created: Instant,
 }
 
@@ -73,6 +75,7 @@ impl Plan {
             transfers,
             cursors: BTreeMap::new(),
             meter: Meter::new(cluster.now.mono, 0, 0),
+            stall: None,
             created: cluster.now.mono,
         }
     }

@@ -26,7 +26,7 @@ use crate::{
         event::{Event, Mark},
         notice::{InternalEvent, Notice},
     },
-    message::{Class, Message, RpcId, gc::GcMessage},
+    message::{Class, Message, RpcId, gc::GcMessage, ring::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
@@ -109,6 +109,16 @@ impl PullOp {
             merger: PageMerger::new(cx, handle, range.source),
             adopting_until: None,
         }
+    }
+
+    /// Returns why the last attempt failed, or else the step that is in progress.
+    pub(super) fn waits_for(&self) -> StallCause {
+        let step = if self.pages.is_empty() {
+            self.fetcher.waits_for()
+        } else {
+            StallCause::OwnDisk
+        };
+        self.fetcher.failure.or(self.merger.failure).unwrap_or(step)
     }
 
     /// Lets both stages go on as far as they can.

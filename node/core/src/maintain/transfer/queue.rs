@@ -28,6 +28,7 @@ use crate::{
         event::{Event, Mark},
         outbox::Continuation,
     },
+    message::ring::{Stall, StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
@@ -269,6 +270,37 @@ impl TransferQueue {
             .get(&reason)
             .filter(|plan| !plan.transfers.is_empty())?;
         Some(plan.meter.progress(now))
+    }
+
+    /// Records what each plan without recent progress is waiting for.
+    pub(crate) fn update_stalls(&mut self, cluster: &Cluster, operations: &mut Operations) {
+        for (reason, plan) in self.plans.iter_mut() {
+            plan.stall = None;
+            if plan.unfinished.is_empty() || !plan.meter.is_stalled(cluster.now.mono) {
+                continue;
+            }
+            let mut sources = plan.unfinished.values().map(|transfer| transfer.source);
+            if let Some(source) = sources.find(|source| !cluster.reaches(*source)) {
+                let cause = StallCause::Unreachable;
+                plan.stall = Some(Stall { source, cause });
+                continue;
+            }
+            // Plans share one limit, so a plan without a running transfer waits for those of another.
+            let running = self.running.iter();
+            let oldest = running.min_by_key(|(_, running)| running.reason != *reason);
+            plan.stall = oldest.and_then(|(handle, running)| {
+                Some(Stall {
+                    source: running.transfer.source,
+                    cause: operations.get::<PullOp>(*handle)?.waits_for(),
+                })
+            });
+        }
+    }
+
+    /// Returns what the plan for `reason` is waiting for, unless it makes progress.
+    pub(crate) fn stall(&self, reason: Reason, now: Instant) -> Option<Stall> {
+        let plan = self.plans.get(&reason)?;
+        plan.stall.filter(|_| plan.meter.is_stalled(now))
     }
 
     /// Returns a node from which the ring change still has to pull, and which this node cannot reach.

@@ -342,6 +342,53 @@ fn progress(fixture: &Fixture) -> (u64, u32) {
     (bytes, millionths)
 }
 
+/// Lets the sources treat all requests alike until the plan counts as stalled, and returns the node's report.
+fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)) -> String {
+    for _ in 0..80 {
+        fixture.pass(100);
+        for pull in fixture.range_reads() {
+            respond(fixture, &pull);
+        }
+    }
+    fixture.node.view().status().stalls.concat()
+}
+
+#[test]
+fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
+    let (mut fixture, _) = halfway();
+    let time_left = |fixture: &Fixture| fixture.node.view().status().jobs[0].progress.seconds_left;
+    assert!(time_left(&fixture).is_some());
+    for (refusal, expected) in [
+        (Some(PageRefusal::Busy), "too many concurrent"),
+        (Some(PageRefusal::Unreadable("EIO".into())), "cannot read"),
+        (None, "does not respond"),
+    ] {
+        let report = stall_report(&mut fixture, |fixture, pull| {
+            if let Some(refusal) = &refusal {
+                fixture.send_page(pull, Err(refusal.clone()));
+            }
+        });
+        assert!(
+            report.starts_with("the rebuild on n1 waits for n") && report.contains(expected),
+            "{report}"
+        );
+        assert_eq!(time_left(&fixture), None);
+    }
+    let pull = next_pull(&mut fixture);
+    answer(&mut fixture, &pull, HALFWAY + 1..HALFWAY + 2);
+    assert!(fixture.node.view().status().stalls.is_empty() && time_left(&fixture).is_some());
+
+    fixture.stop(node(3));
+    let report = stall_report(&mut fixture, |_, _| {});
+    assert!(report.contains("n3, which is unreachable"), "{report}");
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    let report = stall_report(&mut fixture, |_, _| {});
+    assert!(
+        report.contains("waits for the ring change to end"),
+        "{report}"
+    );
+}
+
 /// Returns a node that has stored half of the first range and a checkpoint, and its next request.
 fn halfway() -> (Fixture, SentRead) {
     let (mut fixture, pull) = rebuilding();

@@ -709,6 +709,7 @@ fn ring() -> Vec<Message> {
         share: <_>::default(),
         obstacle: None,
         unreachable_source: None,
+        stall: None,
     };
     let messages = [
         RingMessage::Prepare {

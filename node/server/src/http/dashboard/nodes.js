@@ -157,6 +157,7 @@ export function notices(view) {
   for (const { message } of view.status.departed.flatMap(({ conditions }) => conditions)) {
     found.push(["info", message]);
   }
+  tell(({ stalls }) => stalls?.length, "have stalled transfers", ({ stalls }) => ["warn", stalls.join("; ")]);
   tell(({ rebuilding }) => rebuilding, "are being rebuilt", ({ name }) => {
     const until = "until that finishes, it is excluded from read quorums";
     return ["warn", `${name} lost data and is being rebuilt; ${until}.`];
