@@ -37,7 +37,6 @@ use crate::{
         api::{HostStatus, KnownMembers, Moment, Output, RequestId},
         event::Event,
     },
-    maintain::rebalance::change::RingChange,
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
     node::parts::Parts,
     runtime::context::Shared,
@@ -261,7 +260,7 @@ impl Node {
             return;
         }
         cluster.merge_members(out, &welcome.members);
-        RingChange::learn_encoded_config(
+        self.parts.rebalance.learn_encoded_config(
             &mut self.shared.cx(),
             &mut self.parts.directory,
             &welcome.config,

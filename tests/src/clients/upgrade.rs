@@ -136,6 +136,7 @@ impl World {
         if self.is_finalized() {
             return Some(output);
         }
+        let version = self.options.upgrades_from;
         let mut is_understood = true;
         let verdict = match &mut output {
             Output::Send {
@@ -143,7 +144,7 @@ impl World {
                 ..
             } => {
                 if self.upgrade.old.contains(&node) {
-                    status.supported_version = Some(ClusterVersion::OLDEST);
+                    status.supported_version = Some(version);
                 } else {
                     self.upgrade.reported.insert(node);
                 }
@@ -172,9 +173,11 @@ impl World {
                 let has_begun = is_sole || !self.upgrade.asked.is_empty();
                 writes
                     .iter()
-                    .try_for_each(|write| formats::check_write(write, has_begun))
+                    .try_for_each(|write| formats::check_write(version, write, has_begun))
             }
-            Output::Event(NodeEvent::RingChanged { .. }) => formats::check_definitions(machine),
+            Output::Event(NodeEvent::RingChanged { .. }) => {
+                formats::check_definitions(version, machine)
+            }
             Output::Store(_)
             | Output::Event(_)
             | Output::Reply { .. }
@@ -223,7 +226,9 @@ impl World {
             let stored = self.processes[node]
                 .disk
                 .synced(Table::Meta, META_VERSION_KEY);
-            stored.ok_or("confirms a directory version that is not durable")?;
+            stored
+                .filter(|stored| stored[..] == ClusterVersion::NEWEST.get().to_le_bytes())
+                .ok_or("confirms a directory version that is not durable")?;
             self.upgrade.raised.insert(node);
         }
         if let Message::Ring {
@@ -247,6 +252,6 @@ impl World {
                 ));
             }
         }
-        formats::check_value(message)
+        formats::check_value(self.options.upgrades_from, message)
     }
 }

@@ -1,7 +1,7 @@
 //! Until an upgrade is finalized, nodes send and store only what the previous release understands.
 //!
 //! The oracle does not consult the gates, because a forgotten gate is the bug to find. It compares with the
-//! frozen vocabulary in `formats/previous.txt` and in this file, which change only after a release.
+//! frozen vocabulary in `formats/v*.txt` and in this file, which change only after a release.
 
 mod vocabulary;
 
@@ -9,6 +9,7 @@ use quorate_core::{
     node::{META_CONFIG_KEY, Node},
     storage::{Table, Write, ring::META_VERSION_KEY},
 };
+use quorate_ring::ClusterVersion;
 
 pub(crate) use self::vocabulary::check_value;
 
@@ -39,15 +40,26 @@ const META: [(&[u8], &[u8]); 20] = [
     (b"transfer-share", b"QSHR\x01"),
 ];
 
+/// What cluster version 2 has added to [`META`].
+const META_V2: [(&[u8], &[u8]); 2] = [
+    (b"decree", b"QDCR\x04\0\x02"),
+    (b"directory-version", b"\x02"),
+];
+
 /// Checks a write to a store. Once finalizing `has_begun`, a node may store the new version itself.
-pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> {
+pub(crate) fn check_write(
+    version: ClusterVersion,
+    write: &Write,
+    has_begun: bool,
+) -> Result<(), String> {
     let Write::Put { table, key, value } = write else {
         return Ok(());
     };
+    let added = META_V2.iter().filter(|_| version >= ClusterVersion::V2);
     let is_known = match table {
-        Table::Objects | Table::Hints => !vocabulary::is_new_record(value),
+        Table::Objects | Table::Hints => !vocabulary::is_new_record(version, value),
         Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
-        Table::Meta => META.iter().any(|(known, format)| {
+        Table::Meta => META.iter().chain(added).any(|(known, format)| {
             (key == known || (known.ends_with(b"/") && key.starts_with(known)))
                 && value.starts_with(format)
         }),
@@ -63,6 +75,9 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
 }
 
 /// Checks the buckets and access rules that a node has adopted.
-pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
-    check_value(&(node.view().buckets(), node.view().access().rules()))
+pub(crate) fn check_definitions(version: ClusterVersion, node: &Node) -> Result<(), String> {
+    check_value(
+        version,
+        &(node.view().buckets(), node.view().access().rules()),
+    )
 }

@@ -203,7 +203,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
         // With a predecessor, the cluster counts as one that the previous release has founded.
         previous: run.upgrades.into(),
         version: if run.upgrades {
-            ClusterVersion::OLDEST
+            run.upgrades_from
         } else {
             ClusterVersion::NEWEST
         },

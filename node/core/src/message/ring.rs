@@ -70,7 +70,7 @@ pub enum StallCause {
     SourceBusy,
     /// The source's store fails to read the range.
     SourceUnreadable,
-    /// The source is quarantining its records.
+    /// The source rejects the request for another temporary reason.
     SourceNotReady,
     /// The page has a corrupt record, or predates a tombstone collection.
     InvalidPage,

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints previous.txt: the serialized names in the sources of a commit. Usage: freeze.py COMMIT"""
+"""Prints vN.txt for cluster version N: the serialized names in the sources of a commit. Usage: freeze.py COMMIT"""
 
 import re
 import subprocess

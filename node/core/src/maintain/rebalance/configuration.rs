@@ -101,7 +101,7 @@ impl RingChange {
                 ballot,
                 vote,
             } => self.on_vote(cx, directory, from, epoch, ballot, vote),
-            RingMessage::ClusterConfig(bytes) => Self::learn_encoded_config(cx, directory, &bytes),
+            RingMessage::ClusterConfig(bytes) => self.learn_encoded_config(cx, directory, &bytes),
             RingMessage::Stale(bytes) => {
                 self.on_stale_refusal(cx, operations, directory, from, id, &bytes);
             }
@@ -263,7 +263,7 @@ impl RingChange {
             if self.refused.len() < POSTPONED_MAX {
                 self.refused.push((from, id));
             }
-            Self::learn_config(cx, directory, Arc::new(config));
+            self.learn_config(cx, directory, Arc::new(config));
             return;
         }
         if theirs < ours {
@@ -272,14 +272,20 @@ impl RingChange {
         resend_after_stale_epoch(cx, operations, from, id);
     }
 
-    pub(crate) fn learn_encoded_config(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+    pub(crate) fn learn_encoded_config(
+        &self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        bytes: &Bytes,
+    ) {
         if let Some(config) = decode_chosen(cx, bytes) {
-            Self::learn_config(cx, directory, Arc::new(config));
+            self.learn_config(cx, directory, Arc::new(config));
         }
     }
 
     /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
     pub(crate) fn learn_config(
+        &self,
         cx: &mut Cx<'_>,
         directory: &mut Directory,
         config: Arc<ClusterConfig>,
@@ -315,7 +321,10 @@ impl RingChange {
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
         if config.version > ours.version {
-            writes.extend(store_directory_version(config.version));
+            // A node that is behind may already have confirmed a later version.
+            writes.extend(store_directory_version(
+                config.version.max(self.directory_version),
+            ));
         }
         writes.extend(mark_away_if_leaving(cx, &config));
         writes.extend(directory.prepare_declared_loss(cx, &config));

@@ -420,7 +420,7 @@ impl RingChange {
             note: config.note.clone(),
         });
         self.forced_by = Some(origin);
-        Self::learn_config(cx, directory, Arc::new(config));
+        self.learn_config(cx, directory, Arc::new(config));
     }
 
     fn abort(

@@ -263,7 +263,7 @@ impl RingChange {
             ProposerStep::Chosen(value) => {
                 if let Some(config) = decode_chosen(cx, &value) {
                     broadcast_decision(cx, &config);
-                    Self::learn_config(cx, directory, Arc::new(config));
+                    self.learn_config(cx, directory, Arc::new(config));
                 }
             }
         }
