@@ -58,6 +58,7 @@ mod deltas;
 mod documents;
 mod due;
 mod feeds;
+mod gaps;
 mod gc;
 mod hints;
 mod identity;

@@ -39,6 +39,8 @@ words! {
         CertificateRevoked = "certificate_revoked",
         /// Another node claims that this node belongs to an earlier cluster with the same certificates.
         SecondCluster = "second_cluster",
+        /// The node lacks records that no replica can restore, and no operator has accepted the loss.
+        DataLoss = "data_loss",
         /// A condition that only a later release knows.
         #[serde(other)]
         Other = "other",
@@ -66,6 +68,7 @@ impl ConditionKind {
             Self::CertificateMismatch => "a certificate does not match",
             Self::CertificateRevoked => "the certificate is revoked",
             Self::SecondCluster => "may belong to an earlier cluster",
+            Self::DataLoss => "data is lost",
             Self::Other => "unhealthy",
         }
     }

@@ -76,6 +76,13 @@ pub enum MaintenanceRequest {
     },
     /// Completes a rolling upgrade: raises the cluster version to the newest one of the node's release.
     Finalize,
+    /// Reports the ranges in which a node has lost records that no replica can restore.
+    AcceptLoss {
+        /// The name of the node.
+        node: String,
+        /// First accepts the loss in these ranges, which come from a [`LossReport`].
+        ranges: Vec<LostRange>,
+    },
 }
 
 /// The answer to the variant of [`MaintenanceRequest`] with the same name.
@@ -106,6 +113,31 @@ pub enum MaintenanceReply {
     Slow(SlowReport),
     /// The cluster version that is now in force.
     Finalize(ClusterVersion),
+    /// The lost ranges of one node.
+    AcceptLoss(LossReport),
+}
+
+/// A range of tokens in which a bucket has lost records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostRange {
+    /// The name of the bucket.
+    pub bucket: String,
+    /// The id of the bucket, which unlike its name is never reused.
+    pub bucket_id: u64,
+    /// The first token.
+    pub first: u64,
+    /// The last token, included.
+    pub last: u64,
+}
+
+/// The ranges in which a node has lost records that no replica can restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LossReport {
+    /// The first 4,096 ranges.
+    pub lost: Vec<LostRange>,
+    /// True until the acceptance of the requested ranges is durable. Repeat the request until then.
+    pub is_pending: bool,
 }
 
 /// The anti-entropy state of two replicas, as reported by `node`.
@@ -200,7 +232,8 @@ pub enum QuarantineReason {
     Away = 1,
     /// The node's data directory was restored, rolled back or copied, so the record may be outdated.
     Old = 2,
-    /// The data directory had lost acknowledged writes.
+    /// The data directory had lost writes, which may have replaced the record: its log was truncated, or a
+    /// block was corrupt.
     Lossy = 3,
     /// The node received the record before the members had agreed to rebuild it from other replicas.
     Early = 4,
@@ -220,7 +253,7 @@ impl QuarantineReason {
         match self {
             Self::Away => "was out of the ring",
             Self::Old => "directory restored or copied",
-            Self::Lossy => "directory cut short",
+            Self::Lossy => "later writes may be lost",
             Self::Early => "taken in too early",
         }
     }

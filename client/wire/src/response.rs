@@ -435,6 +435,16 @@ pub struct NodeStatus {
     pub removed_but_running: Vec<String>,
 }
 
+impl NodeStatus {
+    /// True if the node waits for an operator to accept a loss.
+    #[must_use]
+    pub fn has_data_loss(&self) -> bool {
+        self.conditions
+            .iter()
+            .any(|condition| condition.kind == crate::ConditionKind::DataLoss)
+    }
+}
+
 /// A member that blocks tombstone GC, which needs all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -116,7 +116,7 @@ pub(crate) struct Cluster {
     pub(crate) stopping: Option<Instant>,
     pub(crate) host_status: HostStatus,
     pub(crate) health: Health,
-    /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
+    /// The key ranges in which the store may lack records, because it has dropped damaged blocks. Sorted.
     pub(crate) gaps: Vec<Gap>,
 }
 

@@ -240,6 +240,16 @@ impl Replica {
         self.damages.on_gap_closed(gap);
     }
 
+    /// Sets the gaps in which writes no longer wait for a recovery. They must contain no strong keys.
+    pub(crate) fn set_unrecoverable(&mut self, gaps: Vec<Gap>) {
+        self.damages.unrecoverable = gaps;
+    }
+
+    /// True if the key is unreadable or suspect, and no other replica can restore it.
+    pub(crate) fn is_lost(&self, key: &RecordKey) -> bool {
+        self.damages.is_unrecoverable(key) && self.damage_id(key).is_some()
+    }
+
     /// Stops tracking damage to the keys that this node no longer owns.
     pub(crate) fn forget_unowned_damage(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
         self.damages.retain(|key, _| is_owned(key));
@@ -425,6 +435,8 @@ impl Replica {
     /// refetched, so this clears the cache, and repeats the reads and writes in progress.
     pub(crate) fn on_gap_opened(&mut self, tickets: &mut u64) {
         self.forget_cached();
+        // The lost records may have had the only trace of this node's latest dots.
+        self.retire_actors();
         self.last_before_gap = Ticket(*tickets);
         let mut entries = std::mem::take(&mut self.entries);
         for (location, entry) in &mut entries {
@@ -645,6 +657,9 @@ impl Replica {
                 }
                 Waits::ForPendingWrites
             }
+            Job::EndRecovery { deletes_unreadable } => {
+                self.end_recovery(tickets, entry, location, deletes_unreadable)
+            }
             Job::Gc(agreed) => {
                 self.collect_garbage(tickets, entry, location, caller, agreed);
                 Waits::No
@@ -686,6 +701,25 @@ impl Replica {
         }
     }
 
+    fn end_recovery(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        deletes_unreadable: bool,
+    ) -> Waits {
+        match &entry.latest {
+            Held::Present(stored) if stored.record.suspect => {
+                entry.latest =
+                    encode_record(&location.key, stored.record.version_set.clone(), false);
+                return Waits::ForNextWrite;
+            }
+            Held::Unreadable if deletes_unreadable => self.remove(tickets, entry, location),
+            Held::Present(_) | Held::Unreadable | Held::Absent => {}
+        }
+        Waits::ForPendingWrites
+    }
+
     /// Merges a state from another node into the key's latest state.
     fn apply_merge(
         &mut self,
@@ -712,6 +746,7 @@ impl Replica {
         // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
         let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
+        let recovers = recovers || received.changed && self.damages.is_unrecoverable(&location.key);
         let suspect = entry.latest.is_suspect() && !recovers;
         if !received.changed && suspect == entry.latest.is_suspect() {
             return Waits::ForPendingWrites;

@@ -1,5 +1,6 @@
 //! The commands that check and repair the stored data, find trouble, and prepare a node for a restart.
 
+mod accept_loss;
 mod activity;
 mod compact;
 mod drain;
@@ -50,6 +51,9 @@ pub(crate) enum MaintenanceCommand {
         "salvage data/engine.refused-1 --restore --all",
     ]))]
     Salvage(salvage::SalvageArgs),
+    /// Give up corrupt records that no replica can restore.
+    #[command(after_help = examples(&["accept-loss n2", "accept-loss n2 --yes"]))]
+    AcceptLoss(accept_loss::AcceptLossArgs),
 }
 
 impl MaintenanceCommand {
@@ -68,6 +72,7 @@ impl MaintenanceCommand {
             Self::Verify(verify) => verify.run(client, out).await,
             Self::Scrub(scrub) => scrub.run(client, timeout, out).await.map(|()| 0),
             Self::Compact(compact) => compact.run(client, timeout, out).await,
+            Self::AcceptLoss(accept) => accept.run(client, timeout, out).await.map(|()| 0),
             Self::Drain(drain) => drain.run(client, out).await.map(|()| 0),
             Self::Salvage(salvage) => salvage.run(client, out).await,
         }

@@ -286,6 +286,11 @@ impl MemoryEngine {
         self.sync();
     }
 
+    /// Makes all unreadable keys readable again, as at the end of a transient I/O error.
+    pub fn end_read_errors(&mut self) {
+        self.image.unreadable.clear();
+    }
+
     /// Returns the token ranges that the `Meta` table records as lost.
     pub fn gaps(&self) -> impl Iterator<Item = Gap> {
         let from = self
@@ -338,6 +343,9 @@ impl MemoryEngine {
             let Some((table, key, value)) = self.aim(write) else {
                 continue;
             };
+            if table == Table::Meta {
+                self.earlier_gaps.extend(Gap::parse(&key));
+            }
             let before = match value {
                 Some(value) => self.image.put(table, key.clone(), value),
                 None => self.image.delete(table, &key),

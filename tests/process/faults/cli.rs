@@ -1,5 +1,6 @@
 //! The command line while nodes, disks and its own processes fail, and with large inputs.
 
+mod accept_loss;
 mod activity;
 mod advice;
 mod backup;

@@ -149,6 +149,9 @@ fn operator_rows() -> [Vec<(Need, Request)>; 4] {
         Quarantine { .. } => [(Admin, Quarantine { node: name(), after: None })],
         Discard { .. } => [(Admin, Discard { node: name(), ids: Vec::new() })],
         Drain { .. } => [(Admin, Drain { node: name(), on: false })],
+        MaintenanceRequest::AcceptLoss { .. } => [
+            (Admin, MaintenanceRequest::AcceptLoss { node: name(), ranges: Vec::new() }),
+        ],
         Top => [(Admin, Top)],
         Slow { .. } => [(Admin, Slow { limit: 1 })],
         MaintenanceRequest::Finalize => [(Admin, MaintenanceRequest::Finalize)],

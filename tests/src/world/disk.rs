@@ -11,7 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Write, gap::Gap, pieces, quarantine::QUARANTINE_PREFIX,
+    Command, Completion, Table, Write,
+    gap::Gap,
+    pieces,
+    quarantine::{META_QUARANTINE_KEY, QUARANTINE_PREFIX},
 };
 use quorate_store::{
     Bounds, Durability, Engine, MemoryEngine, Opened, Persist, Worker,
@@ -95,6 +98,11 @@ impl Disk {
         ] = &completions[..]
         {
             self.values_read += items.len();
+        } else if matches!(completions[..], [Completion::Scanned { .. }])
+            && self.synced(Table::Meta, META_QUARANTINE_KEY).is_some()
+        {
+            // A quarantine waits for a failed scan, and no write can repair the record meanwhile.
+            self.worker.engine_mut().end_read_errors();
         }
         completions
     }

@@ -131,6 +131,7 @@ impl<'a> Right<'a> {
             | MaintenanceRequest::Discard { .. }
             | MaintenanceRequest::TransferShare { percent: Some(_) }
             | MaintenanceRequest::Finalize
+            | MaintenanceRequest::AcceptLoss { .. }
             | MaintenanceRequest::Top
             | MaintenanceRequest::Slow { .. }
             | MaintenanceRequest::Drain { .. } => Self::ADMIN,

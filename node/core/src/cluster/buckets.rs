@@ -378,6 +378,11 @@ impl Catalogue {
         self.was_ever_created(id.0) && !self.by_id.contains_key(&id)
     }
 
+    /// Returns the ids of all buckets.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = BucketId> {
+        self.by_id.keys().copied()
+    }
+
     /// Returns the buckets of counters.
     pub(crate) fn counter_buckets(&self) -> impl Iterator<Item = BucketId> {
         let is_counter = |id: &BucketId| {

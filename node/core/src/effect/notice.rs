@@ -9,6 +9,7 @@ use quorate_wire::{ErrorBody, Limit, Response};
 
 use crate::{
     message::RpcId,
+    message::range::Missing,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Done, OpHandle, Stored},
     storage::{RecordKey, Ticket, Unreadable, Write, gap::Loss},
@@ -77,6 +78,7 @@ pub(crate) enum InternalEvent {
         bytes: u64,
         /// The store key at which the next page begins; `None` after the last page.
         next: Option<Bytes>,
+        missing: Missing,
     },
     /// A transfer is complete.
     Pulled(OpHandle),

@@ -25,7 +25,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     replica::{Done, OpHandle, Refusal},
-    storage::{Command, Ticket, Write, gap::Gap, identity::Identity},
+    storage::{Command, Ticket, Write, gap::GapChange, identity::Identity},
 };
 
 /// Why a part of the node reads pages of the store.
@@ -68,8 +68,8 @@ pub(crate) enum Continuation {
     AwayCleared(RingEpoch),
     /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
-    /// Mark this gap (a token range that the store lost to damage) as refilled.
-    Refilled(Gap),
+    /// Update the node's list of gaps (token ranges with lost records).
+    Gaps(GapChange),
     /// Confirm to the peer that its request has deleted this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.

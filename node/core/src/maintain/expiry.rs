@@ -175,8 +175,8 @@ impl Derived for Expiry {
         self.rewind();
     }
 
-    fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
-        Some(Build::invalidate_on_disk())
+    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+        Some(self.build.invalidate_on_disk(loss))
     }
 
     fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, _busy: Duration) -> Maintenance {
@@ -288,6 +288,8 @@ impl Expiry {
         let held = match done {
             Done::Stored { .. } => return,
             Done::Read(held @ (Held::Present(_) | Held::Absent)) => held,
+            // A record that replaces a lost one brings its own rows.
+            Done::Read(Held::Unreadable) if cx.replica.is_lost(key) => Held::Absent,
             Done::Read(Held::Unreadable)
             | Done::Refused(_)
             | Done::Coordinated { .. }

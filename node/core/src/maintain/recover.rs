@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use crate::{
     effect::event::Event,
-    replica::Damage,
+    replica::{Caller, Damage, Job},
     runtime::{context::Cx, operation::Operations},
     serve::{get::plain::ReadOp, strong::recover::RecoveryOp},
+    storage::gap::in_gaps,
 };
 
 /// How long a recovery waits for the answers of all other replicas.
@@ -37,10 +38,18 @@ pub(crate) fn recover(
         return;
     }
     if is_hint || matches!(damage, Damage::Unreadable(_)) {
-        totals.found += 1;
-        cx.out.event(Event::CorruptRecord {
-            key: record_key.clone(),
-        });
+        totals.found += u64::from(!cx.replica.is_lost(record_key));
+        // A gap is reported as a whole, because it may contain any number of keys.
+        if is_hint || !in_gaps(&cx.cluster.gaps, record_key.bucket, record_key.token) {
+            cx.out.event(Event::CorruptRecord {
+                key: record_key.clone(),
+            });
+        }
+    } else if cx.replica.is_lost(record_key) {
+        let job = Job::EndRecovery {
+            deletes_unreadable: false,
+        };
+        return cx.submit_for(Caller::Nobody, record_key, job);
     }
     // If too many recoveries are running, skip this one. The next access to the key tries again.
     if is_hint

@@ -6,7 +6,9 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use quorate_ring::{ClusterVersion, RingEpoch};
-use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus, SlowRequest, TopReport};
+use quorate_wire::{
+    CompactionStatus, CredentialUse, LossReport, NodeStatus, SlowRequest, TopReport,
+};
 
 use crate::message::{
     Class, Message, RpcId,
@@ -17,7 +19,8 @@ use crate::message::{
     handoff::{Handoff, Receipt},
     hint::{FetchHints, HeldHints, HintCounts, HintMessage},
     maintenance::{
-        AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage, ScrubProgress,
+        AcceptLoss, AskCompaction, AskScrub, AskSlow, Discard, Drain, MaintenanceMessage,
+        ScrubProgress,
     },
     range::{PageRefusal, RangePage, ReadRange},
     ring::{Confirm, RingMessage},
@@ -185,6 +188,10 @@ calls! {
     Discard => u64, Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Discard(request) },
         Message::Maintenance { body: MaintenanceMessage::Discarded { count }, .. } => count;
+
+    AcceptLoss => LossReport, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::AcceptLoss(request) },
+        Message::Maintenance { body: MaintenanceMessage::Losses(reply), .. } => reply;
 
     ListCredentials => Vec<CredentialUse>, Control,
         |id, _, _| Message::Maintenance { id, body: MaintenanceMessage::ListCredentials },

@@ -4,7 +4,7 @@
 //! pass fulfils both if it has not begun yet. All others are idempotent.
 
 use bytes::Bytes;
-use quorate_wire::{CompactionStatus, JobProgress, SlowRequest, TopReport};
+use quorate_wire::{CompactionStatus, JobProgress, LossReport, LostRange, SlowRequest, TopReport};
 use serde::{Deserialize, Serialize};
 
 use crate::model::transfer_share::TransferShare;
@@ -13,6 +13,8 @@ use crate::model::transfer_share::TransferShare;
 pub const QUARANTINE_ITEMS_MAX: usize = 128;
 /// Approximate number of bytes read for one page of quarantined records.
 pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
+/// Maximum number of lost ranges in one report, and in one request to accept their loss.
+pub const LOST_RANGES_MAX: usize = 4_096;
 
 /// The progress of a node's scrub, which reads all stored records to find damage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +76,13 @@ pub struct AskSlow {
     pub limit: u32,
 }
 
+/// A request to accept a loss. Needs the gate `GAP_REPORTS`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptLoss {
+    /// The ranges to give up; none to get only the report.
+    pub ranges: Vec<LostRange>,
+}
+
 /// Requests and answers about maintenance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceMessage {
@@ -115,6 +124,10 @@ pub enum MaintenanceMessage {
     AskSlow(AskSlow),
     /// The answer to `AskSlow`.
     Slow(Vec<SlowRequest>),
+    /// Asks a node to give up the records that it has lost.
+    AcceptLoss(AcceptLoss),
+    /// The response to `AcceptLoss`.
+    Losses(LossReport),
 }
 
 impl MaintenanceMessage {
@@ -136,6 +149,8 @@ impl MaintenanceMessage {
             Self::Top(top) => {
                 64 * (top.keys.len() + top.buckets.len() + top.users.len() + top.largest.len())
             }
+            Self::AcceptLoss(AcceptLoss { ranges })
+            | Self::Losses(LossReport { lost: ranges, .. }) => 96 * ranges.len(),
             Self::Slow(requests) => 192 * requests.len(),
         }
     }

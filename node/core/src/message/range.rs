@@ -17,6 +17,7 @@ use crate::{
     model::gc_epoch::GcEpoch,
     storage::{
         BucketId, RecordKey,
+        gap::Gap,
         gc_epochs::slot_of,
         scan::{ScanOrder, StoreRange},
     },
@@ -236,6 +237,9 @@ pub enum PageAnnex {
         gc_epochs: Vec<(u8, GcEpoch)>,
         /// The share of its time that the source grants to background work, in thousandths.
         share: u32,
+        /// What the source may lack in the range. Needs the gate `GAP_REPORTS`.
+        #[serde(default, skip_serializing_if = "Missing::is_empty")]
+        missing: Missing,
     },
     /// The records that an owner has on disk.
     Digest {
@@ -244,6 +248,28 @@ pub enum PageAnnex {
         /// The share of its time that the owner grants to background work, in thousandths.
         share: u32,
     },
+}
+
+/// The records that the source of a transfer may lack although it has acknowledged them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missing {
+    /// Its gaps that overlap the requested tokens, in any bucket.
+    pub gaps: Vec<Gap>,
+    /// True if it may lack any record: it is being rebuilt, or the members have not accepted its directory.
+    pub is_incomplete: bool,
+}
+
+impl Missing {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.gaps.is_empty() && !self.is_incomplete
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.is_incomplete |= other.is_incomplete;
+        self.gaps.extend(other.gaps);
+        self.gaps.sort_unstable();
+        self.gaps.dedup();
+    }
 }
 
 /// Returns the digest of the records with these hashes. The hashes are keyed, so clients cannot forge a sum.

@@ -81,3 +81,6 @@ pub const FIELD_DELTAS: Gate = Gate::v2("replicating only the changed fields of 
 
 /// Pages of writes, and the call that finds their new keys.
 pub const WRITE_PAGES: Gate = Gate::v2("writing a page of keys");
+
+/// The gaps in a page of a transfer, and the call that accepts their loss.
+pub const GAP_REPORTS: Gate = Gate::v3("accepting a loss through another node");

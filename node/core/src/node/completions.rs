@@ -19,7 +19,7 @@ use crate::{
     serve::range::{kinds::PageSources, server::send_digest},
     storage::{
         Completion, Ticket, Unreadable,
-        gap::{Gap, Loss},
+        gap::{Gap, GapChange, Loss},
     },
 };
 
@@ -106,12 +106,7 @@ impl Parts {
             Continuation::Stamps => {
                 shared.clock.on_bound_written(ticket, true);
             }
-            Continuation::Refilled(gap) => {
-                shared.cluster.gaps.retain(|open| *open != gap);
-                shared.replica.on_gap_closed(gap);
-                self.damage_totals.repaired += 1;
-                shared.out.event(Event::Refilled);
-            }
+            Continuation::Gaps(change) => self.on_gaps_stored(shared, change),
             Continuation::Derived => self.derived().on_batch_written(cx, ticket),
             Continuation::Nothing => {}
         }
@@ -203,14 +198,31 @@ impl Parts {
         }
     }
 
+    fn on_gaps_stored(&mut self, shared: &mut Shared, change: GapChange) {
+        for gap in &change.closed {
+            shared.cluster.gaps.retain(|open| open != gap);
+            shared.replica.on_gap_closed(*gap);
+        }
+        if change.opened.is_empty() {
+            self.damage_totals.repaired += change.closed.len() as u64;
+            shared.out.event(Event::Refilled);
+        }
+        self.record_gaps(shared, change.opened);
+        self.directory.schedule_quarantine_trim();
+        self.rebalance.report_soon(shared.cluster.now.mono);
+    }
+
     /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
     pub(super) fn record_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
         for gap in gaps {
-            if !shared.cluster.gaps.contains(&gap) {
-                shared.cluster.gaps.push(gap);
+            if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
+                shared.cluster.gaps.insert(at, gap);
                 shared.replica.on_gap_opened(shared.out.ticket_counter());
                 self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
-                self.damage_totals.found += 1;
+                self.damage_totals.found += u64::from(!self.rebalance.refill.knows(gap));
+                // The store has moved the readable rows that may be outdated into the quarantine.
+                self.directory.schedule_quarantine_count();
+                self.rebalance.report_soon(shared.cluster.now.mono);
             }
         }
     }

@@ -234,7 +234,13 @@ impl Parts {
                 let slow = &cx.out.activity.slow;
                 MaintenanceMessage::Slow(slow.report(cx.now.mono, limit, cx.cluster.me, name))
             }
+            MaintenanceMessage::AcceptLoss(call) => {
+                let refill = &mut self.rebalance.refill;
+                let report = refill.accept_loss(cx.cluster, &mut self.operations, &call.ranges);
+                MaintenanceMessage::Losses(report)
+            }
             MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Losses(_)
             | MaintenanceMessage::Top(_)
             | MaintenanceMessage::Slow(_)
             | MaintenanceMessage::Credentials(_)

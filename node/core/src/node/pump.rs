@@ -18,7 +18,10 @@ use crate::{
     replica::{Caller, Done, Location, RecordChange},
     runtime::context::Shared,
     serve::{page, peers, put, range::server::PageServer, strong},
-    storage::{Command, gap::Loss},
+    storage::{
+        Command,
+        gap::{GapChange, Loss},
+    },
 };
 
 impl Parts {
@@ -165,10 +168,15 @@ impl Parts {
                 transfer,
                 bytes,
                 next,
+                missing,
             } => {
-                self.rebalance
-                    .transfers
-                    .on_page_stored(&mut shared.cx(), transfer, bytes, next);
+                self.rebalance.transfers.on_page_stored(
+                    &mut shared.cx(),
+                    transfer,
+                    bytes,
+                    next,
+                    missing,
+                );
                 self.anti_entropy
                     .rebuild
                     .on_page_stored(shared.cluster.now.mono);
@@ -209,7 +217,7 @@ impl Parts {
             InternalEvent::LossEnding(loss, mut batch) => {
                 self.derived().invalidate_on_disk(loss, &mut batch);
                 let then = match loss {
-                    Loss::Gap(gap) => Continuation::Refilled(gap),
+                    Loss::Gap(_) => Continuation::Gaps(GapChange::of(&batch)),
                     Loss::Quarantine => Continuation::Quarantine,
                 };
                 shared.out.persist(batch, then);

@@ -55,7 +55,10 @@ impl<'a> View<'a> {
     /// The health of this node: its conditions, with those that the server has observed first.
     #[must_use]
     pub fn conditions(self) -> Vec<NodeCondition> {
-        self.shared.cluster.conditions()
+        let cluster = &self.shared.cluster;
+        let mut all = cluster.conditions();
+        all.extend(self.parts.rebalance.refill.condition(cluster));
+        all
     }
 
     /// The free disk space in bytes, if it is too low to accept new values.

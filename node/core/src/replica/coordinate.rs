@@ -56,9 +56,9 @@ impl Replica {
         mut intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
         self.build_on_delivered_hint(location, &mut intent);
-        let suspect = entry.latest.is_suspect();
+        let suspect = entry.latest.is_suspect() && !self.damages.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
-            (Held::Unreadable, None) => return Err(Refusal::Unreadable),
+            (Held::Unreadable, None) if suspect => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
                 let received = self.merge_received(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays

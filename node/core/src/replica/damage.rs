@@ -17,7 +17,10 @@
 use std::collections::BTreeMap;
 
 use super::location::Location;
-use crate::storage::{RecordKey, gap::Gap};
+use crate::storage::{
+    RecordKey,
+    gap::{Gap, in_gaps},
+};
 
 /// Identifies one occurrence of damage to a record, so that a recovery cannot clear a later occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +57,8 @@ pub(super) struct Damages {
     last: u64,
     known: BTreeMap<Location, TrackedDamage>,
     order: BTreeMap<DamageId, Location>,
+    /// The gaps for which no other replica has anything more. A new state in them replaces the lost one.
+    pub(super) unrecoverable: Vec<Gap>,
 }
 
 impl Damages {
@@ -63,7 +68,12 @@ impl Damages {
             last: 0,
             known: BTreeMap::new(),
             order: BTreeMap::new(),
+            unrecoverable: Vec::new(),
         }
+    }
+
+    pub(super) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
+        in_gaps(&self.unrecoverable, key.bucket, key.token)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -228,6 +228,7 @@ impl HintIndex {
             | Job::Fold(_)
             | Job::Unindex(..)
             | Job::Remove
+            | Job::EndRecovery { .. }
             | Job::MergeSynced(_)
             | Job::Expire { .. }
             | Job::Promise(_)

@@ -239,6 +239,10 @@ pub(crate) enum Job {
     Quarantine(Bytes, u64),
     /// Deletes the record whatever its state, because its bucket was dropped.
     Remove,
+    /// Makes a suspect record count for quorums again, because no replica can add to it.
+    EndRecovery {
+        deletes_unreadable: bool,
+    },
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
     /// on.
     Gc(GcRequest),
@@ -529,6 +533,7 @@ impl Job {
             | Self::Drop(..)
             | Self::Quarantine(..)
             | Self::Remove
+            | Self::EndRecovery { .. }
             | Self::Promise(_)
             | Self::Recover(..)
             | Self::VoteOnFold(_)

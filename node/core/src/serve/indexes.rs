@@ -133,8 +133,12 @@ impl Derived for Indexes {
         self.step = None;
     }
 
-    fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
-        Some(index::store_built_indexes(&BTreeSet::new(), None))
+    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+        Some(match loss {
+            // Whatever is built now was built after the gap had opened.
+            Loss::Gap(_) => index::store_built_indexes(&self.built, self.cursor.as_ref()),
+            Loss::Quarantine => index::store_built_indexes(&BTreeSet::new(), None),
+        })
     }
 
     fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
@@ -208,8 +212,8 @@ impl Indexes {
     }
 
     fn next_step(&mut self, cx: &Cx<'_>) -> Maintenance {
-        // A build would miss the records in a gap, and must not take the last disk space.
-        let is_blocked = !cx.cluster.gaps.is_empty() || cx.cluster.host_status.disk_low;
+        // A build must not take the last disk space.
+        let is_blocked = cx.cluster.host_status.disk_low;
         match &self.step {
             Some(Step::Read(..)) if is_blocked => Maintenance::Wait(BACKOFF),
             Some(Step::Read(build, from)) => {
@@ -240,7 +244,7 @@ impl Indexes {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
         };
-        let mut builds = self.defined.iter().map(|(&bucket, indexes)| {
+        let builds = self.defined.iter().map(|(&bucket, indexes)| {
             let indexes = indexes.iter().filter(is_next).cloned().collect();
             Build {
                 bucket,
@@ -248,9 +252,13 @@ impl Indexes {
                 meter,
             }
         });
-        let step = match builds.find(|build| !build.indexes.is_empty()) {
+        // A build would miss the records in a gap, so other buckets go first.
+        let builds = builds.filter(|build| !build.indexes.is_empty());
+        let step = match builds.min_by_key(|build| has_gap(cx, build.bucket)) {
             _ if self.must_sweep => Step::Sweep(Bytes::new()),
-            Some(_) if is_blocked => return Maintenance::Wait(BACKOFF),
+            Some(build) if is_blocked || has_gap(cx, build.bucket) => {
+                return Maintenance::Wait(BACKOFF);
+            }
             Some(build) => Step::Read(build, from),
             None => return Maintenance::Idle,
         };
@@ -266,7 +274,7 @@ impl Indexes {
             return;
         };
         assert!(
-            cx.cluster.gaps.is_empty(),
+            !has_gap(cx, build.bucket),
             "a gap ends the build of an index"
         );
         self.cursor = None;
@@ -355,6 +363,10 @@ impl Indexes {
         ));
         (writes, Step::Finish(build))
     }
+}
+
+fn has_gap(cx: &Cx<'_>, bucket: BucketId) -> bool {
+    cx.cluster.gaps.iter().any(|gap| gap.affects(bucket))
 }
 
 fn page_bounds(cx: &Cx<'_>, from: Bytes) -> Bounds {

@@ -483,6 +483,13 @@ impl WriteOp {
         cx.fail(self.origin, error)
     }
 
+    /// True if the key's state is lost on all replicas, and this write does not depend on it.
+    fn overwrites_lost_key(&self, cx: &Cx<'_>) -> bool {
+        self.write.precondition == Precondition::None
+            && !matches!(self.write.effect.rules().first_read, FirstRead::Always)
+            && cx.replica.is_lost(&self.write.record_key)
+    }
+
     /// Handles the result of the quorum read that precedes the write.
     fn on_quorum_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
         match outcome {
@@ -504,7 +511,8 @@ impl WriteOp {
                 self.wait()
             }
             ReadOutcome::Failed(error)
-                if self.may_skip_read() && error.code == ErrorCode::Unavailable =>
+                if (self.may_skip_read() || self.overwrites_lost_key(cx))
+                    && error.code == ErrorCode::Unavailable =>
             {
                 let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
                 self.create_version(cx, None, gc_epoch);

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{
     BucketId, Table, Unreadable, Write,
@@ -21,8 +22,12 @@ use super::{
 /// Key prefix in [`Table::Meta`] of the entries that record gaps: token ranges with lost records.
 pub const GAP_PREFIX: &[u8] = b"gap/";
 
+/// The advice for a request that has failed because replicas have gaps or corrupt records.
+pub(crate) const CORRUPTION_ADVICE: &str = "Data on these replicas is corrupt. Try again after the automatic \
+    repair. If no replica can restore the data, `quorate cluster status` names the remedy";
+
 /// A range of tokens in which the store may have lost records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Gap {
     /// The first token.
     pub first: u64,
@@ -39,6 +44,32 @@ pub(crate) enum Loss {
     Gap(Gap),
     /// A quarantine has set aside all records that have another owner.
     Quarantine,
+}
+
+/// The gaps that one batch of the node opens and closes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct GapChange {
+    pub(crate) opened: Vec<Gap>,
+    pub(crate) closed: Vec<Gap>,
+}
+
+impl GapChange {
+    pub(crate) fn of(batch: &[Write]) -> Self {
+        let mut change = Self::default();
+        for write in batch.iter().filter(|write| write.table() == Table::Meta) {
+            match write {
+                Write::Put { key, .. } => change.opened.extend(Gap::parse(key)),
+                Write::Delete { key, .. } => change.closed.extend(Gap::parse(key)),
+            }
+        }
+        change
+    }
+}
+
+/// True if one of the gaps contains this token of this bucket.
+pub(crate) fn in_gaps(gaps: &[Gap], bucket: BucketId, token: u64) -> bool {
+    gaps.iter()
+        .any(|gap| gap.overlaps(token, token) && gap.affects(bucket))
 }
 
 impl Gap {

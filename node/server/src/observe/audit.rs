@@ -96,6 +96,9 @@ fn describe(request: &Request) -> String {
         Request::Maintenance(request) => match &request.action {
             MaintenanceRequest::Verify { .. } => "verify".to_owned(),
             MaintenanceRequest::Quarantine { node, .. } => format!("list the quarantine of {node}"),
+            MaintenanceRequest::AcceptLoss { node, ranges } => {
+                format!("accept the loss of {} ranges on {node}", ranges.len())
+            }
             MaintenanceRequest::Discard { node, ids } => {
                 format!("discard {} records of {node}", ids.len())
             }

@@ -110,7 +110,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
              it, or remove it with quorate ring stage remove NODE --dead"
         ),
         Event::Refilled => tracing::warn!(
-            "rebuilt the records of a corrupt block; records that no other replica had are lost"
+            "closed the gap of a corrupt block; records that no other replica had are lost"
         ),
         Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
         Event::RingChanged { epoch, phase, .. } => {

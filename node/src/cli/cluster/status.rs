@@ -311,7 +311,7 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
             .into_iter()
             .map(|condition| condition.message),
     );
-    if node.gaps > 0 {
+    if node.gaps > 0 && !node.has_data_loss() {
         remarks.push(format!(
             "{name} has lost the records in a corrupt block. It rebuilds them automatically once \
              all their other replicas are up and the ring is stable"

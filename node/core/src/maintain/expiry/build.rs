@@ -17,7 +17,7 @@ use crate::{
     model::key::successor,
     replica::Held,
     runtime::{context::Cx, derived::Maintenance},
-    storage::{Bounds, BucketId, RecordKey, Table, Write, due},
+    storage::{Bounds, BucketId, RecordKey, Table, Write, due, gap::Loss},
 };
 
 /// A step takes no more records once they have this many bytes.
@@ -75,8 +75,12 @@ impl Build {
         self.restart(NONE);
     }
 
-    pub(super) fn invalidate_on_disk() -> Write {
-        store(NONE)
+    pub(super) fn invalidate_on_disk(&self, loss: Loss) -> Write {
+        store(match loss {
+            // A build since the gap opened still holds, because refilled records bring their rows.
+            Loss::Gap(_) => self.built,
+            Loss::Quarantine => NONE,
+        })
     }
 
     fn restart(&mut self, built: Built) {
@@ -87,11 +91,8 @@ impl Build {
 
     /// Returns the next store command, if there is work.
     pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<Maintenance> {
-        // The end of a gap invalidates the table on disk, and a build must not take the last disk space.
-        if self.built == self.wanted
-            || !cx.cluster.gaps.is_empty()
-            || cx.cluster.host_status.disk_low
-        {
+        // A build must not take the last disk space.
+        if self.built == self.wanted || cx.cluster.host_status.disk_low {
             return None;
         }
         let Some(rest) = &self.rest else {

@@ -16,6 +16,7 @@ use crate::{
     replica::Replica,
     storage::{
         Table, Ticket, Write, format,
+        gap::{Gap, in_gaps},
         identity::{Identity, table::IncarnationTable},
         quarantine::{self, Quarantined},
     },
@@ -194,18 +195,11 @@ pub(crate) enum QuarantineStep {
 pub(crate) struct Unread {
     pub(crate) table: Table,
     pub(crate) start: Bytes,
-    /// Set if the store cannot read on at `start`. The rest of that Merkle leaf, which may be a whole
-    /// collection, is then read backwards from this key.
-    pub(crate) back_from: Option<Bytes>,
 }
 
 impl Unread {
     pub(crate) const fn from(table: Table, start: Bytes) -> Self {
-        Self {
-            table,
-            start,
-            back_from: None,
-        }
+        Self { table, start }
     }
 
     pub(crate) const fn all(table: Table) -> Self {
@@ -308,11 +302,11 @@ impl Salvage {
 
 impl Comparison {
     /// Compares the next quarantined record with `replica`, this node's live record of the key, if any.
-    pub(crate) fn compare_next_record(&mut self, replica: Option<(Bytes, Bytes)>) {
+    pub(crate) fn compare_next_record(&mut self, replica: Option<(Bytes, Bytes)>, gaps: &[Gap]) {
         let Some((key, value)) = self.records.pop() else {
             return;
         };
-        if replica.is_some_and(|(_, replica)| is_redundant(&key, &value, &replica)) {
+        if replica.is_some_and(|(_, replica)| is_redundant(&key, &value, &replica, gaps)) {
             self.redundant.push(key);
         } else {
             self.count += 1;
@@ -323,13 +317,18 @@ impl Comparison {
 
 /// True if the live record `replica` contains every version of the quarantined record, and its version vector
 /// covers the quarantined record's version vector.
-pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool {
+///
+/// A record that was quarantined because of corruption only stands in for its lost successors. Once its gap
+/// is closed, it is also redundant if the live record supersedes it.
+pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes, gaps: &[Gap]) -> bool {
     let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
-        let (_, record) = quarantine::unwrap(value)?;
+        let (why, record) = quarantine::unwrap(value)?;
+        let is_refilled = why == QuarantineReason::Lossy && !in_gaps(gaps, key.bucket, key.token);
         let decode = |bytes| format::decode(&key, bytes).ok();
-        Some((decode(&record)?.version_set, decode(replica)?))
+        Some((decode(&record)?.version_set, decode(replica)?, is_refilled))
     });
-    decoded.is_some_and(|(quarantined, replica)| {
+    decoded.is_some_and(|(quarantined, replica, is_refilled)| {
         !replica.suspect && replica.version_set.holds_all_of(&quarantined)
+            || is_refilled && replica.version_set.includes(&quarantined)
     })
 }

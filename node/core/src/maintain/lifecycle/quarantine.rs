@@ -9,7 +9,7 @@
 //! is rebuilt like a node that has lost its directory.
 //!
 //! Records without another owner stay in place: no other node can have collected their tombstones.
-//! Unreadable records stay too, because they cannot bring anything back.
+//! A scan that fails is repeated, because skipped records could become readable again later.
 //!
 //! Not decided here: when members refuse a data directory (`registration`), and how the empty node is
 //! filled again (`rebalance::rebuilding`).
@@ -31,17 +31,16 @@ use crate::{
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write, checkpoint,
-        gap::Loss, gc_epochs::META_GC_EPOCHS_KEY, identity::state::Lifecycle, quarantine,
-        scan::token_of, trie::Depth,
+        Bounds, Command, RecordKey, Table, Ticket, Unreadable, Write, checkpoint, gap::Loss,
+        gc_epochs::META_GC_EPOCHS_KEY, identity::state::Lifecycle, quarantine,
     },
 };
 
 /// Maximum number of records that one store write moves into the quarantine.
 const BATCH_ITEMS: usize = 256;
 const BATCH_BYTES: usize = 512 << 10;
-/// How long to wait before retrying a quarantine write that failed because the disk was full.
-const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
+/// How long to wait before retrying a scan that has failed, or a write that a full disk has rejected.
+const BACKOFF: Duration = Duration::from_secs(1);
 
 impl Directory {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
@@ -126,11 +125,7 @@ impl Directory {
         };
         let ticket = cx.out.new_ticket();
         let table = unread.table;
-        let end = unread.back_from.clone().unwrap_or_default();
-        let bounds = Bounds {
-            reverse: unread.back_from.is_some(),
-            ..Bounds::new(unread.start.clone(), end, BATCH_ITEMS, BATCH_BYTES)
-        };
+        let bounds = Bounds::new(unread.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
         *step = QuarantineStep::Reading(unread.clone(), ticket);
         cx.out.scan(
             Purpose::Quarantine,
@@ -156,11 +151,19 @@ impl Directory {
             }
             Some(_) | None => return,
         };
+        let Ok(page) = page else {
+            self.quarantine.run = Some((why, QuarantineStep::Due(unread.clone())));
+            self.quarantine.next = cx.now.mono + BACKOFF;
+            return;
+        };
         let table = unread.table;
         let hints = (table == Table::Objects).then(|| Unread::all(Table::Hints));
-        let then = remaining_after(unread, &page, more).or(hints);
+        let last = page.last().filter(|_| more);
+        let then = last
+            .map(|(key, _)| Unread::from(table, successor(key)))
+            .or(hints);
         let mut writes = Vec::new();
-        for (store_key, record) in page.unwrap_or_default() {
+        for (store_key, record) in page {
             writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
         }
         let kept = writes.iter().filter(|write| write.table() == Table::Meta);
@@ -217,7 +220,7 @@ impl Directory {
             if matches!(step, QuarantineStep::Writing(_)) {
                 *step = QuarantineStep::Due(Unread::all(Table::Objects));
             }
-            self.quarantine.next = cx.now.mono + DISK_FULL_BACKOFF;
+            self.quarantine.next = cx.now.mono + BACKOFF;
         }
     }
 
@@ -252,31 +255,6 @@ fn quarantine_writes(
         return Vec::new();
     }
     quarantine::move_record(why, cx.now.wall_ms, table, store_key, record)
-}
-
-/// Returns what is left of a table after a page; `None` if nothing is.
-fn remaining_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
-    let table = unread.table;
-    let start = unread.start.clone();
-    let last = page
-        .iter()
-        .flatten()
-        .last()
-        .filter(|_| more)
-        .map(|(key, _)| key);
-    let next_leaf = Depth::MIN.start_key(Depth::MIN.leaf_of(token_of(&start)) + 1);
-    let back_from = match (last, &unread.back_from) {
-        (Some(last), None) => return Some(Unread::from(table, successor(last))),
-        (Some(last), Some(_)) => Some(last.clone()),
-        (None, None) if page.is_err() && table == Table::Objects => Some(next_leaf),
-        (None, None) => return None,
-        (None, Some(_)) => return (!next_leaf.is_empty()).then(|| Unread::from(table, next_leaf)),
-    };
-    Some(Unread {
-        table,
-        start,
-        back_from,
-    })
 }
 
 /// True for messages that only the local store can answer.

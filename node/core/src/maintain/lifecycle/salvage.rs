@@ -2,7 +2,8 @@
 //!
 //! While counting, the node deletes each quarantined record whose versions are all in its live record
 //! of the key. That covers most records that a node received after losing its data directory, but
-//! before the members suspended it. Versions that were replaced, deleted or garbage-collected stay.
+//! before the members suspended it. Versions that were replaced, deleted or garbage-collected stay,
+//! unless they were quarantined because of corruption and the live record supersedes them.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -71,6 +72,11 @@ impl Directory {
         self.salvage.changed |= any;
     }
 
+    /// Schedules a new count, because the store itself may have quarantined records.
+    pub(crate) const fn schedule_quarantine_count(&mut self) {
+        self.salvage.schedule_recount();
+    }
+
     const fn is_counting(&self) -> bool {
         self.salvage.scan.is_some()
     }
@@ -131,7 +137,8 @@ impl Directory {
             return;
         };
         if let PageUse::Compare(mut comparison) = reader {
-            comparison.compare_next_record(page.ok().and_then(|mut page| page.pop()));
+            comparison
+                .compare_next_record(page.ok().and_then(|mut page| page.pop()), &cx.cluster.gaps);
             self.compare_with_live(cx, comparison);
             return;
         }

@@ -91,7 +91,7 @@ pub(crate) struct RingChange {
     pub(super) rebuild_planned_for: Option<RingEpoch>,
     /// Since when this node has waited to propose the data directories of a new cluster's members.
     pub(super) founders_since: Option<Instant>,
-    pub(super) refill: Refill,
+    pub(crate) refill: Refill,
     pub(super) leases: Leases,
     pub(super) next_report: Instant,
     /// The index of the peer that gets the next progress report while the ring is stable.

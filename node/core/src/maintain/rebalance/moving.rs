@@ -11,7 +11,6 @@ use quorate_wire::JobProgress;
 use super::{
     change::RingChange,
     cleanup::{Cleanup, store_clean_mark},
-    refill::Refill,
 };
 use crate::{
     effect::notice::HandoffEnd,
@@ -75,7 +74,7 @@ impl RingChange {
         self.transfers.clear(operations);
         self.transfers.plan_ring_change(cx, operations);
         self.cancel_rebuild(operations);
-        self.refill = Refill::default();
+        self.refill.reset(operations);
         self.cleanup = Some(Cleanup::new());
     }
 
@@ -86,10 +85,15 @@ impl RingChange {
         operations: &mut Operations,
         directory: &mut Directory,
     ) {
+        self.refill.drive(cx, operations, &mut self.transfers);
         self.transfers
             .start_transfers(cx, operations, Reason::RingChange);
         self.drive_rebuild(cx, operations, directory);
-        self.refill.drive(cx, operations, &mut self.transfers);
+        if self.proposing.is_none()
+            && let Some(fence) = self.refill.fence_to_propose(cx)
+        {
+            self.propose_in_background(cx, &fence);
+        }
     }
 
     /// Handles the end of a transfer, and starts the next ones.

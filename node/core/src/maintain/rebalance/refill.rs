@@ -1,104 +1,421 @@
-//! Fetches from other replicas the records lost in damaged disk blocks. A lost token range is a *gap*.
+//! Fetches from other replicas the records lost in corrupt disk blocks. A lost token range is a *gap*.
 //!
-//! The node pulls the tokens of each gap from every other owner. A key that is absent within a gap
-//! counts as unreadable, so each lost record is recovered like any damaged one. After the last
-//! transfer, a key that is still absent is on no other replica either, and the node closes the gaps.
+//! The node pulls the tokens of each gap from every other owner. A key that is absent within a gap counts as
+//! unreadable, so each lost record is recovered like any corrupt one. After the last transfer, the node
+//! closes the parts of its gaps that another replica covers (`coverage`), or that it does not own.
 //!
-//! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap: they pull
-//! from every owner too, and this node sends what it has.
+//! The remainder is *lost*. It stays open, so that absent keys give an error, but the node accepts writes in
+//! it and serves the records that it has (`sweep`). A lost range closes when an operator accepts the loss, or
+//! when another replica turns out to be complete. Only the gaps are stored: after a restart, the node finds
+//! out again which parts are lost.
+//!
+//! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap. Instead, a node
+//! *inherits* the gaps that none of its sources covers, before it reports its transfers as complete.
 //!
 //! Not decided here: what a gap is (`storage::gap`), and how one record is recovered
 //! (`maintain::recover`).
 
-use quorate_ring::{NodeId, Phase, RingEpoch};
+mod coverage;
+mod sweep;
 
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Token};
+use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
+
+use self::{
+    coverage::{
+        Coverage, difference, intersection, is_strong, replicas, select, union, unreplicated,
+    },
+    sweep::SweepOp,
+};
+use super::floors::raise_version_floors;
 use crate::{
+    cluster::Cluster,
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::transfer::{
-        plan::{self, Reason},
+        plan::{self, Reason, Transfer},
         queue::TransferQueue,
     },
-    runtime::{context::Cx, operation::Operations},
+    message::maintenance::LOST_RANGES_MAX,
+    replica::OpHandle,
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operations},
+    },
     storage::{
-        Ticket,
-        gap::{Gap, Loss},
+        BucketId, Ticket,
+        gap::{Gap, GapChange, Loss},
     },
 };
+
+/// How often a node with a lost range asks whether another replica has become complete.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// A transfer of this bucket, which never exists, brings only the source's report of its gaps.
+const PROBE_BUCKET: BucketId = BucketId(u64::MAX);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Step {
+    #[default]
+    Planning,
+    Pulling,
+    Sweeping(OpHandle),
+    /// Has the id of the first store command after the sweep. Earlier scans may miss refetched records.
+    Closing(Ticket),
+    WaitingUntil(Instant),
+    Probing,
+}
 
 /// The refill of this node's gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Refill {
-    /// The ring epoch and the gaps for which the transfers were planned.
+    step: Step,
+    /// The ring epoch and the gaps for which `step` holds.
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
+    /// The gaps that are no new loss: those seen before, and those that this node is opening itself.
+    known: BTreeSet<Gap>,
+    /// What the last transfers have left uncovered; `None` without a final result.
+    uncovered: Option<Vec<Gap>>,
+    /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
+    lost: Vec<Gap>,
+    /// The ranges that a ring change has refilled. Its sources may no longer be replicas.
+    refilled: Vec<Gap>,
+    /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
+    accepted: Vec<Gap>,
+    accepted_in: RingEpoch,
     /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
-    /// The id of the first store command issued after the last transfer. Scans with lower ids may
-    /// miss the refetched records.
-    complete_from: Option<Ticket>,
 }
 
 impl Refill {
-    /// Starts the next transfers, or closes the gaps after the last one.
+    /// Takes the next steps of the refill, and inherits the gaps of a ring change or a rebuild.
     pub(super) fn drive(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         queue: &mut TransferQueue,
     ) {
-        if cx.cluster.gaps.is_empty() {
-            *self = Self::default();
-            return queue.cancel_plan(operations, Reason::Refill);
-        }
-        let is_stable = cx.cluster.config.phase == Phase::Stable;
-        // A node that is not ready may not know all buckets yet, and would plan too few transfers.
-        if !is_stable || !cx.cluster.ready || cx.replica.is_quarantining() {
+        if is_storing_gaps(cx) {
             return;
         }
         let cluster = cx.cluster;
-        let planned_for = Some((cluster.config.epoch, cluster.gaps.clone()));
-        if self.planned_for != planned_for {
-            *self = Self {
-                planned_for,
-                ..Self::default()
-            };
-            let placements = cluster.catalogue.placements();
-            let transfers =
-                plan::refill(&cluster.config.ring, cluster.me, &placements, &cluster.gaps);
-            queue.replace_plan(cx, operations, Reason::Refill, transfers);
-        }
-        if queue.is_complete(Reason::Refill) {
-            // An earlier scan may miss the refetched records, and only the gap tells its reader so.
-            let complete_from = *self
-                .complete_from
-                .get_or_insert_with(|| cx.out.peek_ticket());
-            if !cx.out.is_scanning_since_before(complete_from) {
-                close_gaps(cx);
-            }
+        self.restart_if_changed(cx, operations, queue);
+        self.inherit_gaps(cx, queue, Reason::RingChange);
+        self.inherit_gaps(cx, queue, Reason::Rebuild);
+        // A node that is not ready may not know all buckets yet, and would plan too few transfers.
+        if cluster.gaps.is_empty()
+            || cluster.config.phase != Phase::Stable
+            || !cluster.ready
+            || is_storing_gaps(cx)
+            || self.needs_fence(cluster)
+        {
             return;
         }
-        queue.start_transfers(cx, operations, Reason::Refill);
-        let sources = queue.remaining_sources(Reason::Refill);
-        if let Some(&node) = sources.first()
-            && !sources.iter().any(|source| cluster.reaches(*source))
-            && self.waits_for.replace(node) != Some(node)
-        {
-            cx.out.event(Event::RefillWaits { node });
+        let is_probe = matches!(self.step, Step::WaitingUntil(due) if due <= cx.now.mono);
+        if is_probe || self.step == Step::Planning {
+            self.step = if is_probe {
+                Step::Probing
+            } else {
+                Step::Pulling
+            };
+            queue.replace_plan(
+                cx,
+                operations,
+                Reason::Refill,
+                plan_transfers(cluster, is_probe),
+            );
         }
+        if matches!(self.step, Step::Pulling | Step::Probing) {
+            self.drive_transfers(cx, operations, queue);
+        }
+        if matches!(self.step, Step::Sweeping(sweep) if operations.get::<SweepOp>(sweep).is_none())
+        {
+            self.step = Step::Closing(cx.out.peek_ticket());
+        }
+        let Step::Closing(complete_from) = self.step else {
+            return;
+        };
+        // An earlier scan may miss the refetched records, and only the gap tells its reader so.
+        if !cx.out.is_scanning_since_before(complete_from) {
+            self.close_gaps(cx);
+        }
+    }
+
+    /// Forgets all progress, because this node's records are no longer trusted.
+    pub(super) fn reset(&mut self, operations: &mut Operations) {
+        self.restart(operations);
+        *self = Self::default();
+    }
+
+    fn restart(&mut self, operations: &mut Operations) {
+        if let Step::Sweeping(sweep) = std::mem::take(&mut self.step) {
+            operations.reschedule_or_remove(sweep, Flow::Over);
+        }
+        self.uncovered = None;
+        self.waits_for = None;
+    }
+
+    /// True unless the gap is a new loss of the store.
+    pub(crate) fn knows(&self, gap: Gap) -> bool {
+        self.known.contains(&gap)
+    }
+
+    fn restart_if_changed(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
+        let cluster = cx.cluster;
+        let epoch = cluster.config.epoch;
+        if matches!(&self.planned_for, Some((of, gaps)) if *of == epoch && *gaps == cluster.gaps) {
+            return;
+        }
+        self.planned_for = Some((epoch, cluster.gaps.clone()));
+        self.restart(operations);
+        queue.cancel_plan(operations, Reason::Refill);
+        let (old, new): (Vec<Gap>, Vec<Gap>) =
+            cluster.gaps.iter().partition(|gap| self.knows(**gap));
+        self.known = cluster.gaps.iter().copied().collect();
+        queue.repeat_ring_change_in(operations, &union(cluster, &new, &[]));
+        // What was found out or accepted about an earlier loss does not apply to a new one.
+        let unchanged = difference(cluster, &old, &new);
+        for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted] {
+            *ranges = intersection(cluster, ranges, &unchanged);
+        }
+        // Without another replica there is nothing to wait for, not even the end of a ring change.
+        let lost = union(cluster, &self.lost, &unreplicated(cluster));
+        self.lost = difference(cluster, &lost, &self.refilled);
+        let writable = without_strong(cluster, &lost);
+        cx.replica.set_unrecoverable(writable);
+    }
+
+    /// Stores the gaps that no source of a plan covers, and then lets the plan complete.
+    fn inherit_gaps(&mut self, cx: &mut Cx<'_>, queue: &mut TransferQueue, reason: Reason) {
+        let Some(reports) = queue.reports(reason) else {
+            return;
+        };
+        let cluster = cx.cluster;
+        let is_moving = reason == Reason::RingChange && cluster.config.phase == Phase::Moving;
+        if !is_moving && (reason == Reason::RingChange || cluster.config.phase != Phase::Stable) {
+            return;
+        }
+        let is_pulled = |bucket, token| {
+            cluster
+                .catalogue
+                .placement(bucket)
+                .is_some_and(|placement| {
+                    reason.needs_token(&cluster.config, cluster.me, Token::new(token), placement)
+                })
+        };
+        let coverage = Coverage::new(cx, reports);
+        let uncovered = coverage.uncovered(is_pulled);
+        let inherited = difference(cluster, &uncovered, &cluster.gaps);
+        if !inherited.is_empty() {
+            self.known.extend(&inherited);
+            let batch: Vec<_> = inherited.into_iter().map(Gap::open).collect();
+            let change = GapChange::of(&batch);
+            return cx.out.persist(batch, Continuation::Gaps(change));
+        }
+        if is_moving {
+            self.refilled = union(cluster, &self.refilled, &coverage.covered(is_pulled));
+        }
+        queue.on_gaps_inherited(reason);
+    }
+
+    fn drive_transfers(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
+        let cluster = cx.cluster;
+        let Some(reports) = queue.reports(Reason::Refill) else {
+            queue.start_transfers(cx, operations, Reason::Refill);
+            let sources = queue.remaining_sources(Reason::Refill);
+            if let Some(&node) = sources.first()
+                && !sources.iter().any(|source| cluster.reaches(*source))
+                && self.waits_for.replace(node) != Some(node)
+            {
+                cx.out.event(Event::RefillWaits { node });
+            }
+            return;
+        };
+        queue.cancel_plan(operations, Reason::Refill);
+        let coverage = Coverage::new(cx, reports);
+        let is_owned = |bucket, token| replicas(cluster, bucket, token).contains(&cluster.me);
+        let open = difference(cluster, &cluster.gaps, &self.refilled);
+        let uncovered = intersection(cluster, &coverage.uncovered(is_owned), &open);
+        let is_provisional = !uncovered.is_empty() && coverage.is_provisional();
+        if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
+            self.step = Step::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+        } else if self.step == Step::Probing {
+            self.restart(operations);
+        } else {
+            let formerly_lost = select(cluster, &self.lost, &[], is_owned);
+            self.lost.clone_from(&uncovered);
+            self.uncovered = Some(uncovered);
+            self.start_sweep(cx, operations, &formerly_lost);
+        }
+    }
+
+    /// Ends the recovery of the records that no other replica can confirm.
+    fn start_sweep(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, formerly_lost: &[Gap]) {
+        let cluster = cx.cluster;
+        // A strong key may vote again only after a fence, which an acceptance and a ring change both have.
+        let alone = intersection(cluster, &self.refilled, &unreplicated(cluster));
+        let fenced = union(cluster, &self.accepted, &alone);
+        let lost = without_strong(cluster, &[&self.lost, formerly_lost].concat());
+        let ranges = union(cluster, &lost, &fenced);
+        cx.replica
+            .set_unrecoverable(without_strong(cluster, &ranges));
+        self.step = if ranges.is_empty() {
+            Step::Closing(cx.out.peek_ticket())
+        } else {
+            let handle = cx.out.new_handle();
+            let stays_open = difference(cluster, &self.lost, &self.accepted);
+            operations.register(
+                handle,
+                SweepOp::new(handle, ranges, stays_open, cx.now.mono),
+            );
+            Step::Sweeping(handle)
+        };
+    }
+
+    /// Replaces the stored gaps by the lost ranges that are not accepted. If the disk is full, the next call
+    /// of `drive` tries again.
+    fn close_gaps(&mut self, cx: &mut Cx<'_>) {
+        let before: BTreeSet<Gap> = cx.cluster.gaps.iter().copied().collect();
+        let after: BTreeSet<Gap> = difference(cx.cluster, &self.lost, &self.accepted)
+            .into_iter()
+            .collect();
+        let Some(&closed) = before.difference(&after).next() else {
+            self.step = Step::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+            return;
+        };
+        let closes = before.difference(&after).map(|gap| gap.close());
+        let opens = after.difference(&before).map(|gap| gap.open());
+        let batch = closes.chain(opens).collect();
+        cx.out
+            .emit_urgent(InternalEvent::LossEnding(Loss::Gap(closed), batch));
+        self.known.extend(after);
+    }
+
+    /// Begins to close the parts of `ranges` that are known to be lost. Repeating the call is harmless.
+    pub(crate) fn accept_loss(
+        &mut self,
+        cluster: &Cluster,
+        operations: &mut Operations,
+        ranges: &[LostRange],
+    ) -> LossReport {
+        let catalogue = &cluster.catalogue;
+        let to_gap = |range: &LostRange| {
+            let bucket = Some(BucketId(range.bucket_id));
+            Gap {
+                bucket,
+                ..Gap::new(range.first, range.last)
+            }
+        };
+        let named: Vec<Gap> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
+        let accepted = union(
+            cluster,
+            &self.accepted,
+            &intersection(cluster, &self.lost, &named),
+        );
+        if accepted != self.accepted {
+            self.accepted = accepted;
+            self.accepted_in = cluster.config.epoch;
+            self.restart(operations);
+        }
+        let lost = intersection(cluster, &self.lost, &cluster.gaps);
+        let lost = lost.into_iter().filter_map(|gap| {
+            Some(LostRange {
+                bucket: catalogue.name(gap.bucket?)?.to_owned(),
+                bucket_id: gap.bucket?.0,
+                first: gap.first,
+                last: gap.last,
+            })
+        });
+        LossReport {
+            lost: lost.take(LOST_RANGES_MAX).collect(),
+            is_pending: !intersection(cluster, &cluster.gaps, &named).is_empty(),
+        }
+    }
+
+    /// True if a loss of strong keys is accepted, and no configuration since has both ended all Paxos rounds
+    /// and raised the version floors. The promises and versions of those keys are lost as with a directory.
+    fn needs_fence(&self, cluster: &Cluster) -> bool {
+        let base = cluster.config.base;
+        let is_fenced = |bucket| {
+            self.accepted_in < base
+                && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
+        };
+        self.accepted
+            .iter()
+            .any(|gap| is_strong(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced))
+    }
+
+    /// Returns the configuration for which an accepted loss of strong keys waits.
+    pub(super) fn fence_to_propose(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
+        let cluster = cx.cluster;
+        (cluster.config.phase == Phase::Stable && self.needs_fence(cluster)).then(|| {
+            let note = format!("a loss on {} is accepted", cluster.name(cluster.me));
+            raise_version_floors(cx, cluster.config.suspending(&[], note))
+        })
+    }
+
+    /// Returns the health condition of a node that has lost ranges.
+    pub(crate) fn condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
+        (!self.lost.is_empty()).then(|| {
+            let name = cluster.name(cluster.me);
+            let message = format!(
+                "{name} lacks records that were in a corrupt block, and the other replicas cannot restore \
+                 them. Listings and reads of absent keys in that range fail until you run: quorate accept-loss {name}"
+            );
+            NodeCondition::warning(ConditionKind::DataLoss, message)
+        })
     }
 }
 
-/// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the
-/// disk is full, the next call of `drive` tries again.
-fn close_gaps(cx: &mut Cx<'_>) {
-    if !cx
-        .out
-        .is_writing(|then| matches!(then, Continuation::Refilled(_)))
-    {
-        for gap in &cx.cluster.gaps {
-            cx.out.emit_urgent(InternalEvent::LossEnding(
-                Loss::Gap(*gap),
-                vec![gap.close()],
-            ));
-        }
+fn is_storing_gaps(cx: &Cx<'_>) -> bool {
+    cx.out
+        .is_writing(|then| matches!(then, Continuation::Gaps(_)))
+}
+
+fn without_strong(cluster: &Cluster, ranges: &[Gap]) -> Vec<Gap> {
+    ranges
+        .iter()
+        .copied()
+        .filter(|range| !is_strong(cluster, range.bucket))
+        .collect()
+}
+
+/// Plans the transfers of each gap from the other replicas of its bucket.
+fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<Transfer> {
+    let catalogue = &cluster.catalogue;
+    let buckets: BTreeSet<_> = cluster.gaps.iter().map(|gap| gap.bucket).collect();
+    let mut transfers = Vec::new();
+    for bucket in buckets {
+        let placements = match bucket {
+            Some(bucket) => catalogue.placement(bucket).into_iter().collect(),
+            None => catalogue.placements(),
+        };
+        let mut gaps = cluster.gaps.clone();
+        gaps.retain(|gap| gap.bucket == bucket);
+        transfers.extend(plan::refill(
+            &cluster.config.ring,
+            cluster.me,
+            &placements,
+            &gaps,
+        ));
     }
+    if is_probe {
+        for transfer in &mut transfers {
+            transfer.bucket = Some(PROBE_BUCKET);
+        }
+        transfers.sort_by_key(|transfer| (transfer.first, transfer.last, transfer.source));
+        transfers.dedup();
+    }
+    transfers
 }

@@ -250,7 +250,12 @@ impl Fetcher {
         page.rows
             .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
         let bytes = page.bytes();
-        let PageAnnex::Transfer { gc_epochs, share } = page.annex? else {
+        let PageAnnex::Transfer {
+            gc_epochs,
+            share,
+            missing,
+        } = page.annex?
+        else {
             return None;
         };
         let window = self.window.as_mut()?;
@@ -288,6 +293,7 @@ impl Fetcher {
             rows: page.rows.into_iter(),
             gc_epochs: gc_epochs.into_iter().collect(),
             watch,
+            missing,
             bytes: bytes as u64,
             next,
         })

@@ -11,7 +11,10 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::event::{Event, Mark},
-    message::{range::Row, ring::StallCause},
+    message::{
+        range::{Missing, Row},
+        ring::StallCause,
+    },
     model::gc_epoch::GcEpoch,
     replica::{Caller, Done, Job, Location, Merge, OpHandle, Refusal, absence::Watch},
     runtime::context::Cx,
@@ -26,6 +29,7 @@ pub(super) struct Page {
     /// The source's GC epochs by slot, from before it read the records.
     pub(super) gc_epochs: LiteMap<u8, GcEpoch>,
     pub(super) watch: Watch,
+    pub(super) missing: Missing,
     pub(super) bytes: u64,
     /// The store key at which the next page begins; `None` for the last page.
     pub(super) next: Option<Bytes>,

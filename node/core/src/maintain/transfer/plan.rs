@@ -26,7 +26,7 @@ pub(crate) enum Reason {
 
 impl Reason {
     /// True if `me` needs the records with this token and placement. A range holds those of all buckets.
-    pub(super) fn needs_token(
+    pub(crate) fn needs_token(
         self,
         config: &ClusterConfig,
         me: NodeId,

@@ -7,6 +7,8 @@
 //!
 //! A ring change also begins again if any other member gets a new directory, or is declared dead: writes and
 //! votes have counted on that member.
+//!
+//! What a source has reported missing is not stored. Such a transfer has no checkpoint, and is repeated.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::plan::{Reason, Transfer};
 use crate::{
     cluster::Cluster,
-    message::ring::Stall,
+    message::{range::Missing, ring::Stall},
     runtime::meter::Meter,
     storage::{RecordKey, checkpoint::Checkpoint, scan::token_of},
 };
@@ -40,6 +42,10 @@ pub(super) struct Plan {
     pub(super) unfinished: BTreeMap<u32, Transfer>,
     /// For those that have stored a page: the store key at which they go on.
     pub(super) cursors: BTreeMap<u32, Bytes>,
+    /// What the sources have reported missing, by the number of the transfer.
+    pub(super) missing: BTreeMap<u32, Missing>,
+    /// True once this node has stored the gaps that it inherits from the sources.
+    pub(super) has_inherited_gaps: bool,
     /// The tokens of all transfers. A token counts once for each source.
     tokens: u128,
     tokens_done: u128,
@@ -74,6 +80,8 @@ impl Plan {
             unfinished: (0..).zip(transfers.iter().copied()).collect(),
             transfers,
             cursors: BTreeMap::new(),
+            missing: BTreeMap::new(),
+            has_inherited_gaps: false,
             meter: Meter::new(cluster.now.mono, 0, 0),
             stall: None,
             created: cluster.now.mono,
@@ -101,6 +109,26 @@ impl Plan {
         }
     }
 
+    /// Makes a transfer begin again.
+    pub(super) fn repeat(&mut self, number: u32) {
+        let transfer = self.transfers[number as usize];
+        if self.unfinished.insert(number, transfer).is_none() {
+            self.tokens_done -= u128::from(transfer.last - transfer.first) + 1;
+        }
+        self.advance(number, Some(RecordKey::first(transfer.first).store_key()));
+        self.has_inherited_gaps = false;
+    }
+
+    /// Returns the number of transfers that are not complete. The last one includes inheriting the gaps.
+    pub(super) fn remaining(&self) -> usize {
+        let may_inherit = !self.has_inherited_gaps
+            && self
+                .missing
+                .values()
+                .any(|missing| !missing.gaps.is_empty());
+        self.unfinished.len().max(may_inherit.into())
+    }
+
     /// Returns the part of the plan's tokens that is done, in millionths.
     pub(super) fn millionths_done(&self) -> u32 {
         let millionths = (self.tokens_done * 1_000_000).checked_div(self.tokens);
@@ -122,6 +150,7 @@ impl Plan {
             cursors: complete
                 .map(|number| (number, Bytes::new()))
                 .chain(self.cursors.clone())
+                .filter(|(number, _)| !self.missing.contains_key(number))
                 .collect(),
         }
     }
@@ -158,7 +187,7 @@ impl Plan {
             let mut reached = first;
             for (&(_, end), &(earlier, start)) in by_end.range((source, first)..=(source, u64::MAX))
             {
-                if reached < start {
+                if reached < start || old.missing.contains_key(&earlier) {
                     break;
                 }
                 if old.unfinished.contains_key(&earlier) {

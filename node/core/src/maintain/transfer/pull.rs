@@ -169,6 +169,7 @@ impl PullOp {
                 transfer: self.handle,
                 bytes: page.bytes,
                 next: page.next.take(),
+                missing: std::mem::take(&mut page.missing),
             });
             self.pages.pop_front();
         }

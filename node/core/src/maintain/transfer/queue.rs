@@ -28,13 +28,16 @@ use crate::{
         event::{Event, Mark},
         outbox::Continuation,
     },
-    message::ring::{Stall, StallCause},
+    message::{
+        range::Missing,
+        ring::{Stall, StallCause},
+    },
     replica::OpHandle,
     runtime::{
         context::Cx,
         operation::{Flow, Operations},
     },
-    storage::checkpoint::Checkpoint,
+    storage::{checkpoint::Checkpoint, gap::Gap},
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.
@@ -213,6 +216,7 @@ impl TransferQueue {
         handle: OpHandle,
         bytes: u64,
         next: Option<Bytes>,
+        missing: Missing,
     ) {
         self.total_bytes += bytes;
         let Some(&Running { reason, number, .. }) = self.running.get(&handle) else {
@@ -222,6 +226,9 @@ impl TransferQueue {
             return;
         };
         let now = cx.now.mono;
+        if !missing.is_empty() {
+            plan.missing.entry(number).or_default().add(missing);
+        }
         plan.advance(number, next);
         let millionths = plan.millionths_done();
         plan.meter.advance(now, bytes, millionths);
@@ -249,7 +256,46 @@ impl TransferQueue {
     pub(crate) fn is_complete(&self, reason: Reason) -> bool {
         self.plans
             .get(&reason)
-            .is_some_and(|plan| plan.unfinished.is_empty())
+            .is_some_and(|plan| plan.remaining() == 0)
+    }
+
+    /// Returns what the sources of a plan have reported missing, from the time when all pages are stored
+    /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
+    pub(crate) fn reports(&self, reason: Reason) -> Option<Vec<(Transfer, Missing)>> {
+        let plan = self.plans.get(&reason)?;
+        let reports = plan
+            .missing
+            .iter()
+            .map(|(number, missing)| (plan.transfers[*number as usize], missing.clone()));
+        (plan.unfinished.is_empty() && !plan.has_inherited_gaps).then(|| reports.collect())
+    }
+
+    /// Lets a plan complete although its sources have reported gaps.
+    pub(crate) fn on_gaps_inherited(&mut self, reason: Reason) {
+        if let Some(plan) = self.plans.get_mut(&reason) {
+            plan.has_inherited_gaps = true;
+        }
+    }
+
+    /// Repeats the transfers of a ring change whose records this node may have lost again in these gaps.
+    pub(crate) fn repeat_ring_change_in(&mut self, operations: &mut Operations, gaps: &[Gap]) {
+        let Some(plan) = self.plans.get_mut(&Reason::RingChange) else {
+            return;
+        };
+        let is_affected = |transfer: Transfer| {
+            gaps.iter()
+                .any(|gap| gap.overlaps(transfer.first, transfer.last))
+        };
+        for (number, transfer) in (0..).zip(plan.transfers.clone()) {
+            if is_affected(transfer) {
+                plan.repeat(number);
+            }
+        }
+        for (handle, _) in self.running.extract_if(.., |_, running| {
+            running.reason == Reason::RingChange && is_affected(running.transfer)
+        }) {
+            operations.reschedule_or_remove(handle, Flow::Over);
+        }
     }
 
     /// Returns the progress of the plan for `reason`; zeros if there is none.
@@ -257,7 +303,7 @@ impl TransferQueue {
         self.plans
             .get(&reason)
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
-                done: plan.transfers.len() - plan.unfinished.len(),
+                done: plan.transfers.len() - plan.remaining(),
                 total: plan.transfers.len(),
                 bytes: plan.meter.bytes(),
             })

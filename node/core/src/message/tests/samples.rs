@@ -37,6 +37,7 @@ use crate::{
     storage::{
         RecordKey,
         feed::{LogPosition, LoggedName},
+        gap::Gap,
         identity::{
             Incarnations,
             table::{Announcement, DirectoryVerdict, KnownIncarnation},
@@ -207,6 +208,7 @@ fn range_pages() -> Vec<Message> {
         page(PageAnnex::Transfer {
             gc_epochs: vec![(3, GcEpoch::new(9))],
             share: 500,
+            missing: <_>::default(),
         }),
         page(PageAnnex::Digest {
             hashes: vec![7],
@@ -215,6 +217,14 @@ fn range_pages() -> Vec<Message> {
         Err(PageRefusal::Busy),
         Err(PageRefusal::Incomplete),
         Err(PageRefusal::Gap),
+        page(PageAnnex::Transfer {
+            gc_epochs: Vec::new(),
+            share: 1,
+            missing: Missing {
+                gaps: vec![Gap::new(2, 3)],
+                is_incomplete: true,
+            },
+        }),
         Err(PageRefusal::NotVoting),
         Err(PageRefusal::IndexBuilding),
         Err(PageRefusal::NoLog),
@@ -675,6 +685,15 @@ fn maintenance() -> Vec<Message> {
         })),
         MaintenanceMessage::AskSlow(AskSlow { limit: 2 }),
         MaintenanceMessage::Slow(vec![<_>::default()]),
+        MaintenanceMessage::AcceptLoss(AcceptLoss {
+            ranges: vec![quorate_wire::LostRange {
+                bucket: "b".to_owned(),
+                bucket_id: 1,
+                first: 2,
+                last: 3,
+            }],
+        }),
+        MaintenanceMessage::Losses(<_>::default()),
     ];
     let id = ID;
     bodies

@@ -10,7 +10,7 @@ pub(crate) mod share;
 mod verify;
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Phase};
 use quorate_wire::{
     CompactionStatus, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response,
     ScrubStatus, Timed, activity::SLOW_REQUESTS_MAX,
@@ -22,8 +22,12 @@ use crate::{
     message::{
         anti_entropy::AskRoots,
         call::{AskTop, Call, CountHints},
-        maintenance::{AskCompaction, AskScrub, AskSlow, Discard, Drain, QUARANTINE_ITEMS_MAX},
+        maintenance::{
+            AcceptLoss, AskCompaction, AskScrub, AskSlow, Discard, Drain, LOST_RANGES_MAX,
+            QUARANTINE_ITEMS_MAX,
+        },
     },
+    model::gate::GAP_REPORTS,
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
@@ -95,6 +99,9 @@ pub(crate) fn begin(
                 Some(MaintenanceReply::Drain)
             });
         }
+        MaintenanceRequest::AcceptLoss { node, ranges } => {
+            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, soon)?
+        }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
@@ -113,6 +120,38 @@ pub(crate) fn begin(
             });
         }
     }
+    Ok(())
+}
+
+fn accept_loss(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    name: &str,
+    call: &AcceptLoss,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    let node = find_node_by_name(cx, name)?;
+    if node != cx.cluster.me {
+        GAP_REPORTS.require(cx.cluster.version()).map_err(|error| {
+            let message = error.message;
+            invalid(format!(
+                "{message}, or connect to {name} itself with --node HOST:PORT --pin"
+            ))
+        })?;
+    }
+    if call.ranges.len() > LOST_RANGES_MAX {
+        return Err(invalid(format!(
+            "at most {LOST_RANGES_MAX} ranges can be accepted per request"
+        )));
+    }
+    if !call.ranges.is_empty() && cx.cluster.config.phase != Phase::Stable {
+        let message = "a loss cannot be accepted while the ring is changing. Run `quorate ring wait`, and \
+                       then see `quorate cluster status`, because the loss may move to another node";
+        return Err(ErrorBody::new(ErrorCode::Conflict, message));
+    }
+    ask_one(cx, origin, node, call, deadline, |_, report| {
+        Some(MaintenanceReply::AcceptLoss(report.clone()))
+    });
     Ok(())
 }
 

@@ -50,7 +50,7 @@ use crate::{
     serve::{
         complete_conflicts, probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
     },
-    storage::{RecordKey, feed::state_digest, identity::state::Lifecycle},
+    storage::{RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::state::Lifecycle},
 };
 
 /// The recipient of a read's result.
@@ -140,6 +140,7 @@ pub(crate) struct ReadOp {
     fallback_at: Instant,
     deadline: Instant,
     own_suspect: bool,
+    has_met_corruption: bool,
     /// Identifies the damage of the local record, if that damage was known before the read asked
     /// the other replicas.
     damage: Option<DamageId>,
@@ -211,6 +212,7 @@ impl ReadOp {
             fallback_at: deadline,
             deadline,
             own_suspect: false,
+            has_met_corruption: false,
             damage: None,
             gc_epoch,
             own_repairs: 0,
@@ -591,9 +593,14 @@ impl ReadOp {
             .quorum
             .missing(|node| self.counts_for_quorum(node))
             .filter(failed);
+        let advice = if self.has_met_corruption {
+            CORRUPTION_ADVICE
+        } else {
+            "Try again, or ask for fewer with a lower r"
+        };
         let message = format!(
             "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
-             {}). Try again, or ask for fewer with a lower r",
+             {}). {advice}",
             self.replica_answer_count(),
             self.quorum.owners().len(),
             &self.record_key,
@@ -670,6 +677,7 @@ impl ReadOp {
                     }
                     Held::Unreadable => {
                         self.own_suspect = true;
+                        self.has_met_corruption = true;
                         self.record_failure(cx, me)
                     }
                 }

@@ -7,9 +7,10 @@ use quorate_ring::{NodeId, Placement};
 
 use crate::{
     message::range::{
-        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row, TRANSFER_PAGE_RECORDS,
+        Missing, PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row,
+        TRANSFER_PAGE_RECORDS,
     },
-    model::{gc_epoch::GcEpoch, limits::Limits, versions::digest},
+    model::{gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
     replica::{Caller, Held, Job, hash::Hasher},
     runtime::context::Cx,
     serve::{
@@ -217,6 +218,19 @@ pub(super) fn has_gap(cx: &Cx<'_>, bucket: Option<BucketId>, tokens: &RangeInclu
     })
 }
 
+/// Returns what this node may lack in the range of a transfer.
+pub(super) fn missing_records(cx: &Cx<'_>, request: &ReadRange) -> Missing {
+    if !GAP_REPORTS.is_open(cx.cluster.version()) {
+        return Missing::default();
+    }
+    let (first, last) = request.keys.tokens().into_inner();
+    let gaps = cx.cluster.gaps.iter().copied();
+    Missing {
+        gaps: gaps.filter(|gap| gap.overlaps(first, last)).collect(),
+        is_incomplete: !cx.replica.counts_for_reads(),
+    }
+}
+
 fn uses_consensus(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.consensus_bucket(key.bucket).is_some()
 }
@@ -257,6 +271,7 @@ pub(super) fn page_metadata(
             Some(PageAnnex::Transfer {
                 gc_epochs,
                 share: 0,
+                missing: missing_records(cx, request),
             })
         }
     })

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
-    message::range::{PAGE_BYTES, RangeKind, RangePage, ReadRange},
+    message::range::{PAGE_BYTES, PageRefusal, RangeKind, RangePage, ReadRange},
     model::{
         key::successor,
         quorum::{Nodes, Quorum, Threshold},
@@ -44,6 +44,7 @@ use crate::{
     },
     storage::{
         BucketId, RecordKey, format,
+        gap::CORRUPTION_ADVICE,
         scan::{ScanOrder, StoreRange},
     },
 };
@@ -91,6 +92,7 @@ pub(crate) struct ListingOp {
     pages: Gather<ReadRange, RangePage>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
     has_asked_all: bool,
+    has_met_gap: bool,
     found: Vec<KeyItem>,
     /// The bytes of the items in `found`, in a listing with values.
     found_bytes: usize,
@@ -127,6 +129,7 @@ impl ListingOp {
             quorums: BTreeSet::new(),
             pages: Gather::new(handle),
             has_asked_all: false,
+            has_met_gap: false,
             found: Vec::new(),
             found_bytes: 0,
             dead: 0,
@@ -412,13 +415,16 @@ impl ListingOp {
             .iter()
             .flat_map(|quorum| quorum.missing(has_answered));
         let silent: BTreeSet<NodeId> = silent.collect();
-        let message = format!(
+        let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
              from {})",
             self.bucket.info.name,
             self.request.r.unwrap_or(self.bucket.info.r),
             cx.cluster.names(silent).join(", "),
         );
+        if self.has_met_gap {
+            message.extend([". ", CORRUPTION_ADVICE]);
+        }
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 }
@@ -436,7 +442,10 @@ impl Operation for ListingOp {
                     self.pages.record(node, page);
                 }
                 // A node that refuses counts as silent, and is asked again.
-                Some((_, Err(_))) => self.ask_remaining_owners(cx),
+                Some((_, Err(refusal))) => {
+                    self.has_met_gap |= refusal == PageRefusal::Gap;
+                    self.ask_remaining_owners(cx);
+                }
                 None => {}
             },
             Input::Timeout if self.can_succeed(cx) => {

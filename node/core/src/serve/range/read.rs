@@ -178,7 +178,11 @@ impl PageRead {
                     *unlisted = Some(covered);
                 }
             }
-            Some(PageAnnex::Transfer { share, .. }) => *share = cx.governor.grant_share_to_peer(),
+            Some(PageAnnex::Transfer { share, missing, .. }) => {
+                *share = cx.governor.grant_share_to_peer();
+                // The scan itself may have met a corrupt block.
+                missing.add(kinds::missing_records(cx, &self.request));
+            }
             Some(PageAnnex::Digest { hashes, share }) => {
                 *share = cx.governor.grant_share_to_peer();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));

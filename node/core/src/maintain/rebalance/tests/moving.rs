@@ -337,6 +337,7 @@ fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
     page.annex = Some(PageAnnex::Transfer {
         gc_epochs: vec![(slot_of(first), gc_epoch)],
         share: 0,
+        missing: <_>::default(),
     });
     // The next page names only the slots from its own start on.
     page.stop = Some(pull.request.keys.start.clone());

@@ -89,7 +89,10 @@ impl ReadOp {
                 Some(stored) => self.record_copy(cx, from, FetchedCopy::Full(stored), counts),
                 None => self.record_failure(cx, from),
             },
-            ReplicaState::Unreadable => self.record_failure(cx, from),
+            ReplicaState::Unreadable => {
+                self.has_met_corruption = true;
+                self.record_failure(cx, from)
+            }
         }
     }
 

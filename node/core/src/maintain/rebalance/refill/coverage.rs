@@ -1,0 +1,201 @@
+//! Decides which parts of a gap other replicas cover.
+//!
+//! A token of a bucket is *covered* if one of its replicas was complete there while it sent its pages. In a
+//! strong bucket, at most one replica may have a gap: two may have been the majority that accepted a write,
+//! and neither can recover its Paxos state without the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_ring::{NodeId, Token};
+
+use crate::{
+    cluster::Cluster,
+    maintain::transfer::plan::Transfer,
+    message::range::Missing,
+    runtime::context::Cx,
+    storage::{
+        BucketId, RecordKey,
+        gap::{Gap, in_gaps},
+    },
+};
+
+/// Returns the parts of `gaps` whose tokens satisfy `keeps`, in a canonical form: sorted, as wide as possible,
+/// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `edges`.
+pub(super) fn select(
+    cluster: &Cluster,
+    gaps: &[Gap],
+    edges: &[Gap],
+    keeps: impl Fn(BucketId, u64) -> bool,
+) -> Vec<Gap> {
+    let rings = || [&cluster.ring].into_iter().chain(&cluster.other);
+    let mut gaps = gaps.to_vec();
+    gaps.sort_unstable();
+    let mut parts: Vec<Gap> = Vec::new();
+    for bucket in cluster.catalogue.ids() {
+        let edges = edges.iter().filter(|edge| edge.affects(bucket));
+        let ends: BTreeSet<u64> = edges
+            .flat_map(|edge| [edge.first.wrapping_sub(1), edge.last])
+            .collect();
+        let mut next = Some(0);
+        for gap in gaps.iter().filter(|gap| gap.affects(bucket)) {
+            while let Some(first) = next.map(|next| gap.first.max(next))
+                && first <= gap.last
+            {
+                let last = rings()
+                    .map(|ring| ring.partitions())
+                    .map(|all| *all.tokens(all.of(Token::new(first))).end())
+                    .chain(ends.range(first..).next().copied())
+                    .fold(gap.last, u64::min);
+                next = last.checked_add(1);
+                if !keeps(bucket, first) {
+                    continue;
+                }
+                let bucket = Some(bucket);
+                match parts.last_mut() {
+                    Some(part) if part.bucket == bucket && part.last + 1 == first => {
+                        part.last = last
+                    }
+                    Some(_) | None => parts.push(Gap {
+                        first,
+                        last,
+                        bucket,
+                    }),
+                }
+            }
+        }
+    }
+    parts.sort_unstable();
+    parts
+}
+
+pub(super) fn union(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
+    select(cluster, &[gaps, others].concat(), &[], |_, _| true)
+}
+
+pub(super) fn intersection(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
+    select(cluster, gaps, others, |bucket, token| {
+        in_gaps(others, bucket, token)
+    })
+}
+
+pub(super) fn difference(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
+    select(cluster, gaps, others, |bucket, token| {
+        !in_gaps(others, bucket, token)
+    })
+}
+
+/// Returns the replicas that serve reads. While data moves, these are the old ones.
+pub(super) fn replicas(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<NodeId> {
+    cluster.owners(&RecordKey::new(token, bucket, <_>::default()))
+}
+
+/// Returns the parts of this node's gaps that have no other replica.
+pub(super) fn unreplicated(cluster: &Cluster) -> Vec<Gap> {
+    select(cluster, &cluster.gaps, &[], |bucket, token| {
+        replicas(cluster, bucket, token) == [cluster.me]
+    })
+}
+
+pub(super) fn is_strong(cluster: &Cluster, bucket: Option<BucketId>) -> bool {
+    bucket.is_some_and(|bucket| cluster.catalogue.consensus_bucket(bucket).is_some())
+}
+
+/// Where this node and the sources of a complete plan may lack records.
+#[derive(Debug)]
+pub(super) struct Coverage<'a> {
+    cluster: &'a Cluster,
+    gaps: BTreeMap<NodeId, Vec<Gap>>,
+    /// The ranges that were pulled from a node while it did not count for reads.
+    incomplete: BTreeMap<NodeId, Vec<Gap>>,
+}
+
+impl<'a> Coverage<'a> {
+    pub(super) fn new(cx: &Cx<'a>, reports: Vec<(Transfer, Missing)>) -> Self {
+        let cluster = cx.cluster;
+        let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
+        let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        // The list of the dead outlasts their ring change, but they are replicas only during it.
+        let dead = cluster
+            .config
+            .dead
+            .iter()
+            .copied()
+            .filter(|_| cluster.other.is_some());
+        for node in dead.chain(cx.must_rebuild().then_some(cluster.me)) {
+            incomplete.insert(node, vec![Gap::new(0, u64::MAX)]);
+        }
+        for (transfer, missing) in reports {
+            if missing.is_incomplete {
+                let range = Gap::new(transfer.first, transfer.last);
+                incomplete.entry(transfer.source).or_default().push(range);
+            }
+            let known = gaps.entry(transfer.source).or_default();
+            known.extend(missing.gaps);
+            known.sort_unstable();
+            known.dedup();
+        }
+        Self {
+            cluster,
+            gaps,
+            incomplete,
+        }
+    }
+
+    /// Returns the parts of the replicas' gaps that nobody covers, among the tokens that the plan has pulled.
+    pub(super) fn uncovered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
+        let gaps: Vec<Gap> = self.gaps.values().flatten().copied().collect();
+        select(self.cluster, &gaps, &self.edges(), |bucket, token| {
+            is_pulled(bucket, token)
+                && self.count_gaps(bucket, token) > 0
+                && !self.is_covered(bucket, token)
+        })
+    }
+
+    /// Returns the parts of this node's gaps that are covered, among the tokens that the plan has pulled.
+    pub(super) fn covered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
+        select(
+            self.cluster,
+            &self.cluster.gaps,
+            &self.edges(),
+            |bucket, token| is_pulled(bucket, token) && self.is_covered(bucket, token),
+        )
+    }
+
+    fn edges(&self) -> Vec<Gap> {
+        self.gaps
+            .values()
+            .chain(self.incomplete.values())
+            .flatten()
+            .copied()
+            .collect()
+    }
+
+    /// Returns how many replicas of a token have a gap there.
+    fn count_gaps(&self, bucket: BucketId, token: u64) -> usize {
+        let replicas = replicas(self.cluster, bucket, token);
+        let gaps = replicas.iter().filter_map(|node| self.gaps.get(node));
+        gaps.filter(|gaps| in_gaps(gaps, bucket, token)).count()
+    }
+
+    fn is_covered(&self, bucket: BucketId, token: u64) -> bool {
+        let is_complete = |node| {
+            let mut missing = self
+                .gaps
+                .get(&node)
+                .into_iter()
+                .chain(self.incomplete.get(&node));
+            !missing.any(|ranges| in_gaps(ranges, bucket, token))
+        };
+        replicas(self.cluster, bucket, token)
+            .into_iter()
+            .any(is_complete)
+            && (self.count_gaps(bucket, token) < 2 || !is_strong(self.cluster, Some(bucket)))
+    }
+
+    /// True if a source has only just started, so that it is not known yet whether it is complete.
+    pub(super) fn is_provisional(&self) -> bool {
+        self.incomplete
+            .keys()
+            .any(|node| *node != self.cluster.me && !self.cluster.config.suspends(*node))
+    }
+}

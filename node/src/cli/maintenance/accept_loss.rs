@@ -1,0 +1,126 @@
+//! `quorate accept-loss`: gives up the records of a corrupt block that no replica can restore.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use quorate_client::{Client, tools};
+use quorate_core::model::gate::GAP_REPORTS;
+use quorate_wire::{ErrorCode, LossReport, LostRange, MaintenanceReply, MaintenanceRequest};
+use serde_json::json;
+
+use crate::cli::{failure::Failure, terminal::output::Out};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(100);
+
+/// Give up the records that a node has lost in a corrupt block, and that no replica can restore. Their keys
+/// then read as absent.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AcceptLossArgs {
+    /// The node's name.
+    node: String,
+    /// Confirm that the records are permanently lost.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl AcceptLossArgs {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let node = &self.node;
+        let lost = request(client, node, &[]).await?.lost;
+        let shares = shares_by_bucket(&lost);
+        let json = json!({ "node": node, "accepted": shares });
+        if lost.is_empty() {
+            return out.answer(json, || {
+                vec![format!("{node} has no loss to accept; nothing was changed")]
+            });
+        }
+        let parts = shares.iter().map(|(bucket, share)| {
+            format!("{:.3}% of bucket {bucket:?}", (share * 100.0).max(0.001))
+        });
+        let extent = parts.collect::<Vec<_>>().join(", ");
+        if !self.yes {
+            return Err(Failure::usage(format!(
+                "{node} has lost records in key ranges that make up {extent}. Accepting the loss makes \
+                 their keys read as absent; add --yes to confirm"
+            )));
+        }
+        // The other replicas have the same loss, and each of them must give up its own state of strong keys.
+        let status = client.admin().status().await?;
+        let mut pending = vec![node];
+        if GAP_REPORTS.is_open(status.cluster_version) {
+            let others = status
+                .nodes
+                .iter()
+                .filter(|other| other.gaps > 0 && other.name != *node);
+            pending.extend(others.map(|other| &other.name));
+        }
+        accept(client, pending, &lost, timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+        out.answer(json, || {
+            vec![
+                format!("accepted the loss on {node}, in {extent}"),
+                format!(
+                    "next   quorate cluster status        older values   quorate salvage {node}"
+                ),
+            ]
+        })
+    }
+}
+
+/// Repeats the request until the nodes have durably closed their gaps in `ranges`.
+async fn accept(
+    client: &Client,
+    mut pending: Vec<&String>,
+    ranges: &[LostRange],
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    loop {
+        for node in std::mem::take(&mut pending) {
+            if request(client, node, ranges).await?.is_pending {
+                pending.push(node);
+            }
+        }
+        let Some(node) = pending.first() else {
+            return Ok(());
+        };
+        if began.elapsed() >= timeout {
+            let message = format!(
+                "{node} has not finished accepting the loss, and continues unless it restarts. It needs \
+                 free disk space, all other replicas, and for strong buckets a majority of the members. \
+                 See quorate cluster status"
+            );
+            return Err(Failure::new(ErrorCode::UnknownOutcome, message));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn request(client: &Client, node: &str, ranges: &[LostRange]) -> Result<LossReport, Failure> {
+    let request = MaintenanceRequest::AcceptLoss {
+        node: node.to_owned(),
+        ranges: ranges.to_vec(),
+    };
+    let MaintenanceReply::AcceptLoss(report) = tools::maintain(client, request).await? else {
+        return Err(Failure::wrong_answer());
+    };
+    Ok(report)
+}
+
+/// Returns the fraction of each bucket's tokens that the ranges contain.
+#[expect(clippy::cast_precision_loss, reason = "the result is an estimate")]
+fn shares_by_bucket(ranges: &[LostRange]) -> BTreeMap<&str, f64> {
+    let mut shares = BTreeMap::new();
+    for range in ranges {
+        let tokens = range.last.saturating_sub(range.first) as f64 + 1.0;
+        *shares.entry(range.bucket.as_str()).or_default() += tokens / u64::MAX as f64;
+    }
+    shares
+}
