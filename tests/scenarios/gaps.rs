@@ -5,6 +5,7 @@ use quorate_core::{
     effect::event::Event,
     storage::{BucketId, Command, RecordKey, Table, Ticket, format, gap::Gap, quarantine},
 };
+use quorate_ring::Target;
 use quorate_sim::{
     Options,
     story::{
@@ -13,9 +14,9 @@ use quorate_sim::{
     },
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, ErrorBody, ErrorCode, GetRequest, KeysRequest, LossReport,
-    LostRange, MaintenanceReply, MaintenanceRequest, Mode, QuarantineReason, Request, Response,
-    WriteRequest,
+    BucketChange, BucketOptions, ErrorBody, ErrorCode, GetRequest, IndexInfo, KeysRequest,
+    LossReport, LostRange, MaintenanceReply, MaintenanceRequest, Mode, QuarantineReason, Request,
+    Response, RingRequest, StagedChange, WriteRequest,
 };
 
 const BUCKET: &str = "fragile";
@@ -427,4 +428,70 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
                 .has_reported(node, |event| matches!(event, Event::CorruptRecord { .. }))
         );
     }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn uncovered_gap_survives_changes_of_the_replica_count() {
+    let mut cluster = Cluster::new(Mode::Siblings, 1);
+    cluster.lose_on(1);
+    for n in [3, 2] {
+        let change = StagedChange::Bucket {
+            name: BUCKET.to_owned(),
+            target: Target::Replicas(n),
+        };
+        cluster
+            .story
+            .ring(cluster.other, RingRequest::Stage(change))
+            .unwrap();
+        cluster.begin_change(Stage::Join, &[]);
+        cluster.story.wait_until_settled();
+        cluster.expect_loss(n.into());
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_lost() {
+    let mut cluster = Cluster::new(Mode::Strong, 3);
+    cluster.lose_on(2);
+    cluster.begin_change(Stage::Leave, &[cluster.replicas[0]]);
+    cluster.story.wait_until_settled();
+    let nodes = cluster.expect_loss(2);
+    cluster.accept(&nodes);
+    cluster.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
+    let mut cluster = Cluster::new(Mode::Siblings, 1);
+    cluster.lose_on(1);
+    let buckets = [BUCKET, "default"];
+    for bucket in buckets {
+        let index = IndexInfo {
+            name: "a".to_owned(),
+            pointer: "/a".to_owned(),
+            ..IndexInfo::default()
+        };
+        cluster
+            .ask(
+                BucketChange::CreateIndex(index)
+                    .of(bucket)
+                    .within(TIMEOUT_MS),
+            )
+            .unwrap();
+    }
+    let built = |cluster: &Cluster| {
+        buckets.map(|name| {
+            cluster.story.has_reported(
+                cluster.replicas[0],
+                |event| matches!(event, Event::IndexBuilt { bucket, .. } if bucket == name),
+            )
+        })
+    };
+    let nodes = cluster.expect_loss(1);
+    assert_eq!(built(&cluster), [false, true]);
+    cluster.accept(&nodes);
+    assert_eq!(built(&cluster), [true, true]);
 }

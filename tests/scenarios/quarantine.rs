@@ -1,7 +1,7 @@
 //! Data directories that are older than a garbage collection: their node quarantines their records.
 
 use quorate_sim::story::Story;
-use quorate_store::memory::Image;
+use quorate_store::memory::{Image, Rot};
 
 use super::gc::{held, story};
 
@@ -45,6 +45,21 @@ fn a_restored_directory_with_collected_keys_brings_nothing_back() {
         "it is kept for a person to look at"
     );
     assert_eq!(story.get(a, KEY, 3).ops(), []);
+    story.end();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn quarantine_repeats_a_failed_scan_instead_of_skipping_its_records() {
+    let mut story = story(480);
+    let a = story.owner(KEY, 0);
+    let backup = copy_then_gc(&mut story, 0);
+    story.world.replace_directory(a, None, backup);
+    let key = &story.world.layout.store_keys[0];
+    assert!(story.world.processes[a].disk.rot_as(key, Rot::Unreadable));
+    story.world.start(a);
+    story.wait(20_000);
+    assert_eq!((held(&story), quarantine(&story, a)), (0, 1));
     story.end();
 }
 

@@ -146,6 +146,8 @@ pub(crate) struct Replica {
     done: VecDeque<(Caller, Location, Done)>,
     damaged: VecDeque<Damage>,
     damages: Damages,
+    /// The lost ranges. A strong key's record there may be an outdated copy, so this node must not vote on it.
+    pub(crate) abstains_in: Vec<Gap>,
     changes: VecDeque<RecordChange>,
 }
 
@@ -187,6 +189,7 @@ impl Replica {
             done: VecDeque::new(),
             damaged: VecDeque::new(),
             damages: Damages::new(limits.damages_max),
+            abstains_in: Vec::new(),
             changes: VecDeque::new(),
         }
     }

@@ -40,7 +40,7 @@ use crate::{
         step::{Flow, Input, Tags},
         wakeups::Wakeups,
     },
-    storage::{RecordKey, gc_epochs::slot_of, identity::state::Lifecycle},
+    storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::state::Lifecycle},
 };
 
 /// A request of a client, or a piece of background work, as a state machine.
@@ -379,6 +379,11 @@ impl Cx<'_> {
         (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
             && named == Some(self.replica.identity().uuid)
             && self.cluster.is_owned_here(record_key)
+            && !in_gaps(
+                &self.replica.abstains_in,
+                record_key.bucket,
+                record_key.token,
+            )
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.

@@ -187,8 +187,14 @@ impl Refill {
         // Without another replica there is nothing to wait for, not even the end of a ring change.
         let lost = union(cluster, &self.lost, &unreplicated(cluster));
         self.lost = difference(cluster, &lost, &self.refilled);
-        let writable = without_strong(cluster, &lost);
-        cx.replica.set_unrecoverable(writable);
+        self.publish_loss(cx, &lost);
+    }
+
+    /// Lets the replica accept writes in `unrecoverable`, and stops its votes on strong keys in lost ranges.
+    fn publish_loss(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
+        cx.replica
+            .set_unrecoverable(without_strong(cx.cluster, unrecoverable));
+        cx.replica.abstains_in.clone_from(&self.lost);
     }
 
     /// Stores the gaps that no source of a plan covers, and then lets the plan complete.
@@ -220,6 +226,10 @@ impl Refill {
         }
         if is_moving {
             self.refilled = union(cluster, &self.refilled, &coverage.covered(is_pulled));
+        }
+        if !uncovered.is_empty() && !coverage.is_provisional() {
+            self.lost = union(cluster, &self.lost, &uncovered);
+            self.publish_loss(cx, &self.lost);
         }
         queue.on_gaps_inherited(reason);
     }
@@ -268,8 +278,7 @@ impl Refill {
         let fenced = union(cluster, &self.accepted, &alone);
         let lost = without_strong(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
-        cx.replica
-            .set_unrecoverable(without_strong(cluster, &ranges));
+        self.publish_loss(cx, &ranges);
         self.step = if ranges.is_empty() {
             Step::Closing(cx.out.peek_ticket())
         } else {

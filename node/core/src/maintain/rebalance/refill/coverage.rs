@@ -194,8 +194,9 @@ impl<'a> Coverage<'a> {
 
     /// True if a source has only just started, so that it is not known yet whether it is complete.
     pub(super) fn is_provisional(&self) -> bool {
-        self.incomplete
-            .keys()
-            .any(|node| *node != self.cluster.me && !self.cluster.config.suspends(*node))
+        let config = &self.cluster.config;
+        self.incomplete.keys().any(|node| {
+            *node != self.cluster.me && !config.suspends(*node) && !config.dead.contains(node)
+        })
     }
 }
