@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     model::key::{past_prefix, successor},
     node::fixture::Fixture,
-    storage::{gap::Gap, identity::table::DirectoryVerdict},
+    storage::{BucketId, gap::Gap, identity::table::DirectoryVerdict},
 };
 
 const ROWS: &[u8] = b"names/";
@@ -130,6 +130,12 @@ fn rows(fixture: &Fixture) -> Option<usize> {
     Some(records.len())
 }
 
+/// A loss in derived tables only. Unlike a loss of records, a single node closes it by itself.
+const DERIVED_GAP: Gap = Gap {
+    bucket: Some(BucketId(u64::MAX)),
+    ..Gap::new(0, 0)
+};
+
 #[test]
 fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times() {
     let (mut fixture, outcomes) = node_with_table(1);
@@ -158,11 +164,10 @@ fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.pass(1_500);
     assert_eq!(rows(&fixture), Some(2));
-    let gap = Gap::new(0, 0);
+    let gap = DERIVED_GAP;
     let lost = put_row(&fixture.record_key("a").store_key());
     fixture.write(vec![delete(lost.key()), gap.open()]);
     fixture.node.handle_gaps(vec![gap]);
-    fixture.pass(1);
     fixture.hold_disk();
     // The batch that closes the gap reaches the disk, and the node might crash before it hears of that.
     fixture.pass(3_000);
@@ -201,7 +206,7 @@ fn a_page_from_before_a_loss_is_not_delivered() {
     // The table reads that it has no rows to clear. Then it gets one, whose record is lost.
     fixture.pass(1);
     fixture.write(vec![put_row(b"lost")]);
-    fixture.node.handle_gaps(vec![Gap::new(0, 0)]);
+    fixture.node.handle_gaps(vec![DERIVED_GAP]);
     fixture.release_disk();
     fixture.pass(5_000);
     assert_eq!(rows(&fixture), Some(2));

@@ -147,7 +147,8 @@ fn a_build_goes_on_after_a_restart() {
     let mut fixture = half_built();
     let (_, done) = parses_and_entries(&fixture);
     let progress = fixture.node.view().status().building[0].progress;
-    assert!(progress.bytes > (done * DOCUMENT_BYTES) as u64 && progress.seconds_left.is_some());
+    assert!(progress.bytes > (done * DOCUMENT_BYTES) as u64);
+    assert_eq!(progress.seconds_left, None, "the build is stalled");
     fixture.restart();
     fixture.pass(5_000);
     assert_eq!(parses_and_entries(&fixture), (100 - done, 100));
