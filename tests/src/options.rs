@@ -237,8 +237,7 @@ pub struct StrongOptions {
     pub late: u32,
     /// The longest extra delay of a late Paxos vote or proposal, in nanoseconds.
     pub late_max: u64,
-    /// Operations during which the key's record is damaged, per million. The damage always strikes the
-    /// same replica.
+    /// Operations during which the key's record is damaged, per million.
     pub corruption: u32,
     /// Whether half of the clients speak the Redis protocol.
     pub redis: bool,
@@ -417,6 +416,7 @@ impl Options {
             .with_few_circles()
             .with_upgrade()
             .with_write_pages()
+            .with_corrupt_transfers()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to

@@ -26,6 +26,7 @@ mod excuses;
 pub mod expiry;
 pub mod feed;
 pub(crate) mod formats;
+pub(crate) mod gaps;
 pub mod gc;
 pub mod handover;
 pub mod health;

@@ -143,6 +143,7 @@ impl World {
         self.forget_dead_spares();
         self.complete_upgrade()?;
         self.abandon_last_load()?;
+        self.wait_for_refills()?;
         self.take_last_tokens();
         let mut rounds = 0;
         loop {

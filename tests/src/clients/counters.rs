@@ -499,7 +499,7 @@ impl World {
         }
     }
 
-    /// Damages the record of a counter, always on the same owner.
+    /// Damages the record of a counter on one node.
     fn damage_counter(&mut self, counter: usize) {
         if let Some((key, owners)) = self
             .counter_key(counter)

@@ -425,15 +425,7 @@ impl World {
         self.strong_begin(client, key, action);
         if self.strong.rng.chance(self.strong.options.corruption) {
             let (owners, stored) = self.layout.strong_record_key(&name(key));
-            let node = owners[key % owners.len()];
-            self.trace.line(
-                self.now,
-                format_args!("fault: strong key {key} rots on {node}"),
-            );
-            if self.processes[node].disk.rot(&stored.store_key()) {
-                self.record_damage(node, stored);
-            }
-            self.strong.harmed.insert(node);
+            self.damage_one_copy(stored, &owners, key);
         }
     }
 

@@ -226,14 +226,13 @@ impl World {
 
     fn corruption(&mut self, corruption: Corruption) {
         match corruption {
+            Corruption::AnyRecord => self.corrupt_any_record(),
             Corruption::BitRot(key) => {
                 if let Some((node, key)) = self.damageable(key) {
                     if self.options.ring_interval.is_none() {
                         self.damage(node, key);
-                    } else if self.turns.chance(300_000) {
-                        self.lose_block(node, key);
                     } else {
-                        self.damage_by(node, key, Disk::rot_readable);
+                        self.corrupt_record(node, self.layout.record_keys[index_of(key)].clone());
                     }
                 }
             }
@@ -350,7 +349,7 @@ impl World {
     }
 
     /// Returns whether every key has more than one owner. In a ring of one, that node has all copies.
-    fn copies_are_spread(&self) -> bool {
+    pub(super) fn copies_are_spread(&self) -> bool {
         let newest = self.rings.newest();
         let old = newest.old.as_ref();
         let old = old.filter(|_| newest.phase != Phase::Stable);
@@ -370,34 +369,29 @@ impl World {
         }
     }
 
-    /// Returns the replica on which faults may damage this key's record. It is always the same one, so that
-    /// good copies remain. `None` if the key has only one replica.
-    fn damageable(&self, key: usize) -> Option<(usize, u32)> {
-        let owners = &self.layout.owners[key];
+    /// Returns a node on which faults may damage this key's record. In a fixed ring it is always the same
+    /// replica, so that good copies remain.
+    fn damageable(&mut self, key: usize) -> Option<(usize, u32)> {
         let number = u32::try_from(key).expect("a run has few keys");
-        let spread = self.copies_are_spread();
-        spread.then_some((self.victim_among(owners, key), number))
-    }
-
-    /// Returns the node on which the record with this number is damaged. Where ring changes move the owners,
-    /// all damage strikes one node, whether it owns the record, is receiving it or is handing it off.
-    fn victim_among(&self, owners: &[usize], number: usize) -> usize {
         if self.options.ring_interval.is_some() {
-            self.nemesis.failing_disk
-        } else {
-            owners[number % owners.len()]
+            let record = self.layout.record_keys[key].clone();
+            return Some((self.choose_victim(&record)?, number));
         }
+        let owners = &self.layout.owners[key];
+        let spread = self.copies_are_spread();
+        spread.then_some((owners[key % owners.len()], number))
     }
 
-    /// Corrupts one copy of a counter or a document, always the same one for the same `number`.
+    /// Corrupts one copy of a counter, a document or a strong key. In a fixed ring, `number` selects the owner.
     pub(crate) fn damage_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
-        let node = self.victim_among(owners, number);
-        let rot = if self.options.ring_interval.is_some() {
-            Disk::rot_readable
-        } else {
-            Disk::rot
-        };
-        if rot(&mut self.processes[node].disk, &key.store_key()) {
+        if self.options.ring_interval.is_some() {
+            if let Some(node) = self.choose_victim(&key) {
+                self.corrupt_record(node, key);
+            }
+            return;
+        }
+        let node = owners[number % owners.len()];
+        if self.processes[node].disk.rot(&key.store_key()) {
             self.trace
                 .line(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.strong.harmed.insert(node);
@@ -602,21 +596,26 @@ impl World {
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let stored = &self.layout.store_keys[index_of(key)];
         let token = token_of(stored);
-        let process = &mut self.processes[node];
-        process.disk.lose_block(Gap {
+        let gap = Gap {
             first: token,
             last: token,
             // A block of pieces has all buckets.
             bucket: key.is_multiple_of(2).then(|| bucket_of(stored)),
-        });
+        };
+        self.lose_range(node, gap);
+    }
+
+    /// Destroys a node's records in a range, and opens a gap for it.
+    pub fn lose_range(&mut self, node: usize, gap: Gap) {
+        self.trace
+            .line(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
+        let stored = self.record_keys_on(node);
+        let process = &mut self.processes[node];
+        process.disk.lose_block(gap);
         if let Some(machine) = &mut process.machine {
             machine.handle_gaps(process.disk.gaps());
         }
-        for record in self.layout.record_keys.clone() {
-            if record.token == token {
-                self.record_damage(node, record);
-            }
-        }
+        self.record_gap(node, gap, stored);
     }
 
     /// Replaces a node's record of a key by that of another key; false if it holds none.

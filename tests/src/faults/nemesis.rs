@@ -2,8 +2,8 @@
 //!
 //! Faults always leave one good copy of each acknowledged write, so that every loss is a bug. Damage to
 //! single records (bit rot, silent loss, misdirected writes) always strikes the same replica of a key,
-//! and only in runs whose writes ask for at least two. If the ring changes, it strikes only one node.
-//! Damage to whole data directories strikes only
+//! and only in runs whose writes ask for at least two. If the ring changes, `corruption` chooses the
+//! replica from the state of the disks instead. Damage to whole data directories strikes only
 //! one node of a run, and never together with damage to single records. A disk that failed a sync keeps
 //! what it synced before.
 
@@ -74,12 +74,13 @@ pub enum Fault {
 /// Damage to the data on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
-    /// The record of this key is corrupted on one replica. Damage to a key always hits the same replica.
+    /// A record or block of any bucket is corrupted on any node.
+    AnyRecord,
+    /// The record of this key is corrupted on one replica.
     BitRot(usize),
-    /// One replica silently loses its record of this key. Damage to a key always hits the same replica.
+    /// One replica silently loses its record of this key.
     SilentLoss(usize),
-    /// On one replica, the record of another key overwrites the record of this key. Damage to a key always
-    /// hits the same replica.
+    /// On one replica, the record of another key overwrites the record of this key.
     Misdirected(usize),
     /// This node restarts with an empty disk.
     Wipe(usize, u64),
@@ -135,8 +136,8 @@ pub struct Nemesis {
     hot_keys: usize,
     /// The one node whose whole data directory may be damaged.
     victim: usize,
-    /// The one node whose records may be damaged in a run with ring changes.
-    pub(super) failing_disk: usize,
+    /// Random choices for corruption in a run with ring changes.
+    pub(super) disks: Rng,
     muted: Vec<&'static str>,
     rng: Rng,
     /// How many faults were injected so far, by the name of their class.
@@ -159,7 +160,7 @@ impl Nemesis {
             } else {
                 Rng::new(options.seed, 0x0e32).index(options.nodes)
             },
-            failing_disk: Rng::new(options.seed, 0x0e36).index(options.nodes + options.spare),
+            disks: Rng::new(options.seed, 0x0e36),
             muted: options.muted.clone(),
             rng: Rng::new(options.seed, 0x0e31),
             counts: BTreeMap::new(),

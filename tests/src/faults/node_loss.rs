@@ -2,7 +2,8 @@
 //!
 //! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at any
 //! time. The operator stages `remove --dead` for it until that is agreed on, also after all other faults have
-//! ended. Writes of such a run need two copies and no other disk loses data, so all oracles apply in full.
+//! ended. Writes of such a run need two copies and corruption spares the last one,
+//! so all oracles apply in full.
 //!
 //! In a run with sites, a whole site dies instead: see `site_loss`.
 
@@ -90,7 +91,12 @@ impl World {
         let Some(node) = self.number(id) else {
             return;
         };
-        self.kill_permanently(node);
+        if self.may_die(node) {
+            self.kill_permanently(node);
+        } else {
+            self.queue
+                .plan(self.now + 50 * MS, Event::Fault(Fault::LoseNode));
+        }
     }
 
     /// Kills a node, and never starts it again.

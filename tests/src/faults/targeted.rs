@@ -38,9 +38,7 @@ impl World {
     /// Perhaps injects a fault that targets the step of a ring change that has just begun.
     pub(crate) fn turn(&mut self, config: &Arc<ClusterConfig>) {
         self.aim_loss(config);
-        if self.options.classes.bit_rot && config.phase != Phase::Stable {
-            self.corrupt_moving_records();
-        }
+        self.aim_corruption(config);
         if self.options.classes.lost_joiner && self.faulty {
             self.wipe_joiner(config);
         }
@@ -63,15 +61,6 @@ impl World {
                 self.cut_off(left[0], 0, lasts);
             }
             Phase::Moving | Phase::Switched | Phase::Stable => {}
-        }
-    }
-
-    /// Corrupts a few records while transfers and handoffs read them.
-    fn corrupt_moving_records(&mut self) {
-        for _ in 0..self.turns.below(6) {
-            let rot = Corruption::BitRot(self.turns.index(self.options.workload.keys));
-            let at = self.now + self.turns.between(1, 500 * MS);
-            self.queue.plan(at, Event::Fault(Fault::Corruption(rot)));
         }
     }
 

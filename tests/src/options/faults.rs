@@ -116,6 +116,20 @@ impl Options {
         self
     }
 
+    /// Adds corruption to some runs in which the ring changes while a node dies or strong keys are contended.
+    pub(super) fn with_corrupt_transfers(mut self) -> Self {
+        let is_contended = self.ring_interval.is_some() && self.strong.late > 0;
+        let keeps_copies = self.extras == Extras::NONE && self.nodes >= 3 && !self.sites.is_on();
+        if (is_contended || self.loss.is_some())
+            && keeps_copies
+            && Rng::new(self.seed, 0x0986).chance(400_000)
+        {
+            self.classes.bit_rot = true;
+            self.workload.w_min = 2;
+        }
+        self
+    }
+
     /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
     pub(super) fn with_lost_nodes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0932);

@@ -5,16 +5,20 @@
 //! suspect. A data directory counts as repaired once its node has been rebuilt. Repairs are detected once per
 //! simulated second.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::{
     model::versions::VersionVector,
-    storage::{RecordKey, Table, format, quarantine::META_QUARANTINE_KEY},
+    storage::{BucketId, RecordKey, Table, format, gap::Gap, quarantine::META_QUARANTINE_KEY},
 };
 use quorate_wire::Request;
 
-use super::{excuse_if, merkle, swaps};
+use super::{
+    excuse_if,
+    gaps::{LostRecord, contains, overlap},
+    merkle, swaps,
+};
 use crate::{clients::history::index_of, world::World};
 
 /// The time of a repair that has not happened yet.
@@ -24,6 +28,8 @@ const PENDING: u64 = u64::MAX;
 struct DamagedRecord {
     /// What the fault left on the disk.
     remains: Option<Bytes>,
+    /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
+    was_in_gap: bool,
     repaired_at: u64,
 }
 
@@ -31,6 +37,9 @@ struct DamagedRecord {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Damage {
     records: BTreeMap<RecordKey, DamagedRecord>,
+    /// The ranges of lost blocks, each with the time of its repair.
+    gaps: Vec<(Gap, u64)>,
+    pub(super) lost: Vec<LostRecord>,
     /// When the node was last rebuilt; `None` if it has never lost its data directory.
     rebuilt_at: Option<u64>,
     /// Whether a record was damaged since the Merkle trees last matched the store.
@@ -49,15 +58,48 @@ impl Damage {
         records.any(|(key, record)| since <= record.repaired_at && matches(key))
     }
 
-    /// Returns whether the directory, or a record with this token, was damaged at any time from `since` on.
-    pub(crate) fn affects_token(&self, token: u64, since: u64) -> bool {
-        self.affects_directory(since) || self.affects_record(since, |key| key.token == token)
+    /// Returns whether a fault has ever destroyed this node's copy of a record.
+    pub(crate) fn has_ever_affected(&self, key: &RecordKey) -> bool {
+        self.records.contains_key(key)
+    }
+
+    /// Returns whether the directory, or a record or block with this token, was damaged at any time from
+    /// `since` on.
+    pub(crate) fn affects_token(&self, bucket: Option<BucketId>, token: u64, since: u64) -> bool {
+        let had_gap = self.gaps.iter().any(|(gap, repaired_at)| {
+            since <= *repaired_at
+                && gap.overlaps(token, token)
+                && bucket.is_some_and(|bucket| gap.affects(bucket))
+        });
+        had_gap
+            || self.affects_directory(since)
+            || self.affects_record(since, |key| key.token == token)
     }
 }
 
 impl World {
     /// Tells the oracles that a fault has just changed or removed a node's copy of a record.
     pub fn record_damage(&mut self, node: usize, key: RecordKey) {
+        self.record_lost_copy(node, key, false);
+    }
+
+    /// Tells the oracles that a node has just lost a block. `stored` lists the records that it had before.
+    pub(crate) fn record_gap(&mut self, node: usize, gap: Gap, stored: Vec<RecordKey>) {
+        self.damages[node].gaps.push((gap, PENDING));
+        // Absent keys become unreadable too.
+        let keys = stored.into_iter().chain(self.layout.record_keys.clone());
+        let keys: BTreeSet<RecordKey> = keys.filter(|key| contains(gap, key)).collect();
+        for key in keys {
+            if key.bucket != self.layout.bucket {
+                self.strong.harmed.insert(node);
+            }
+            self.record_lost_copy(node, key.clone(), true);
+            self.expect_refill(node, key);
+        }
+    }
+
+    fn record_lost_copy(&mut self, node: usize, key: RecordKey, was_in_gap: bool) {
+        self.forget_refills(node, |lost| *lost == key);
         if let Some((number, _)) = (0..)
             .zip(&self.layout.record_keys)
             .find(|(_, known)| **known == key)
@@ -69,15 +111,26 @@ impl World {
             remains: self.processes[node]
                 .disk
                 .synced(Table::Objects, &key.store_key()),
+            was_in_gap,
             repaired_at: PENDING,
         };
         self.damages[node].records.insert(key, record);
         self.damages[node].has_stale_tree = true;
     }
 
+    /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
+    fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
+        self.damages[node].lost.retain(|lost| !matches(&lost.key));
+        let lost = self.damages.iter_mut().flat_map(|damage| &mut damage.lost);
+        for lost in lost.filter(|lost| matches(&lost.key)) {
+            lost.copies.retain(|(holder, _)| *holder != node);
+        }
+    }
+
     /// Tells the oracles that a node's data directory is incomplete until the node has been rebuilt.
     pub(crate) fn record_directory_damage(&mut self, node: usize) {
         self.damages[node].rebuilt_at = Some(PENDING);
+        self.forget_refills(node, |_| true);
         for (key, names) in (0..).zip(&self.layout.owner_names) {
             if names.contains(&self.processes[node].name) {
                 self.session.damaged(key, self.now);
@@ -103,6 +156,26 @@ impl World {
             {
                 damage.rebuilt_at = Some(now);
             }
+            let open = disk.gaps();
+            for (gap, repaired_at) in damage.gaps.iter_mut().filter(|(_, at)| *at == PENDING) {
+                if open.iter().any(|other| overlap(*gap, *other)) {
+                    continue;
+                }
+                *repaired_at = now;
+                // A record that was created within the gap stays suspect until it is recovered.
+                for (key, bytes) in disk.readable(Table::Objects) {
+                    if let Some(key) = RecordKey::parse(&key).filter(|key| contains(*gap, key))
+                        && format::decode(&key, &bytes).is_ok_and(|record| record.suspect)
+                    {
+                        let record = DamagedRecord {
+                            remains: Some(bytes),
+                            was_in_gap: true,
+                            repaired_at: PENDING,
+                        };
+                        damage.records.insert(key, record);
+                    }
+                }
+            }
             for (key, record) in damage
                 .records
                 .iter_mut()
@@ -111,9 +184,9 @@ impl World {
                 let stored = disk.synced(Table::Objects, &key.store_key());
                 let is_sound =
                     |bytes: &Bytes| format::decode(key, bytes).is_ok_and(|it| !it.suspect);
-                if stored != record.remains
+                if (record.was_in_gap || stored != record.remains)
                     && stored.as_ref().is_none_or(is_sound)
-                    && disk.gaps().is_empty()
+                    && !open.iter().any(|gap| contains(*gap, key))
                 {
                     record.repaired_at = now;
                 }
@@ -127,6 +200,15 @@ impl World {
                 damage.has_stale_tree = false;
             }
         }
+    }
+
+    /// Returns whether a node is alive, and its copy of a record, or its lack of one, can be trusted.
+    pub(crate) fn is_intact(&self, node: usize, key: &RecordKey) -> bool {
+        let damage = self.damages[node].records.get(key);
+        damage.is_none_or(|record| record.repaired_at != PENDING)
+            && !self.node_loss.dead.contains(&node)
+            && !self.is_in_gap(node, key)
+            && self.copy_on(node, key).is_none_or(|record| !record.suspect)
     }
 
     /// Returns whether a node's copy of a plain key was damaged at any time from `since` on.

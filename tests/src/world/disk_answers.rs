@@ -76,6 +76,7 @@ impl World {
             self.queue.plan(at, Event::Disk(node, life));
         }
         self.check_hints(node);
+        self.check_closed_gaps(node);
         if told <= self.now {
             self.tell(node, life, completions);
         } else {

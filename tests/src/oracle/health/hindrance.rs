@@ -10,7 +10,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Request};
 use super::{BUDGET_MIN, Degree, NOTICED, SETTLED};
 use crate::{
     clients::history::index_of,
-    oracle::{Broken, availability::PROMISE, excuse},
+    oracle::{Broken, availability::PROMISE, excuse, gaps::Replicas},
     process::Waiting,
     world::{
         World,
@@ -227,6 +227,7 @@ impl World {
         };
         let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
         let owners = self.owners_of_token(bucket, token);
+        let id = Replicas::new(self.rings.newest()).bucket_id(bucket);
         let is_counter = bucket == COUNTER_BUCKET;
         // The last reads of a run ask all replicas.
         let needed = if self.options.sites.is_on() || !self.faulty {
@@ -239,7 +240,7 @@ impl World {
             let stores = |owner: &&usize| {
                 let counts = !route.is_read || !self.health.was_unregistered(**owner, began);
                 counts
-                    && !self.damages[**owner].affects_token(token.get(), since)
+                    && !self.damages[**owner].affects_token(id, token.get(), since)
                     && healthy.contains(owner)
                     && self.is_well(**owner, Degree::HasRoom, since)
             };

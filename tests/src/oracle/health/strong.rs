@@ -194,7 +194,7 @@ impl World {
             let well = self.health.nodes[other].since(Degree::HasRoom);
             let hears = |known: &usize| self.hear_each_other(*known, other, since);
             if well.is_some_and(|at| at <= since)
-                && !self.damages[other].affects_token(token.get(), since)
+                && !self.damages[other].affects_token(self.layout.strong, token.get(), since)
                 && !self.cannot_register(other, since)
                 && healthy.iter().all(hears)
             {

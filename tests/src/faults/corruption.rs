@@ -1,0 +1,192 @@
+//! Corrupts records and blocks on several nodes while the ring changes.
+//!
+//! Replicas move in such a run, so no fixed choice of victims can protect the last copy of a write. Instead,
+//! the simulator inspects the disks before each fault, and skips a fault that could destroy such a copy.
+
+use quorate_core::{
+    model::versions::VersionSet,
+    storage::{BucketId, RecordKey, Table, format, gap::Gap},
+};
+use quorate_ring::{ClusterConfig, Phase};
+
+use crate::{
+    faults::nemesis::{Corruption, Fault},
+    oracle::gaps::{Replicas, contains, overlap},
+    world::{Event, World},
+};
+
+const MS: u64 = 1_000_000;
+
+impl World {
+    /// Schedules corruption for the transfers, handoffs or refills that a new configuration starts.
+    pub(super) fn aim_corruption(&mut self, config: &ClusterConfig) {
+        let options = &self.options;
+        if !options.classes.bit_rot
+            || options.ring_interval.is_none()
+            || options.muted.contains(&"bit_rot")
+        {
+            return;
+        }
+        let rng = &mut self.nemesis.disks;
+        for _ in 0..rng.below(if config.phase == Phase::Stable { 3 } else { 7 }) {
+            // Depending on the other faults, a phase lasts from milliseconds to seconds.
+            let within = *rng.pick(&[5 * MS, 50 * MS, 500 * MS]);
+            let fault = Event::Fault(Fault::Corruption(Corruption::AnyRecord));
+            self.queue.plan(self.now + rng.between(1, within), fault);
+        }
+    }
+
+    /// Corrupts a random record of a random node, or the block that contains the record.
+    pub(super) fn corrupt_any_record(&mut self) {
+        let node = self.nemesis.disks.index(self.processes.len());
+        let replicas = Replicas::new(self.rings.newest());
+        let mut keys = self.record_keys_on(node);
+        keys.retain(|key| replicas.writes_two_copies(key.bucket));
+        if keys.is_empty() {
+            return;
+        }
+        let key = self.nemesis.disks.pick(&keys).clone();
+        if self.nemesis.disks.chance(500_000) {
+            let gap = self.block_around(&key, &keys);
+            if self.may_lose_block(&replicas, node, gap) {
+                self.count_corruption(node, "lost_blocks");
+                self.lose_range(node, gap);
+            }
+        } else if self.may_corrupt(&replicas, node, &key) {
+            self.corrupt_record(node, key);
+        }
+    }
+
+    /// Corrupts a node's copy of a record in such a way that scans can pass it.
+    pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
+        if self.processes[node].disk.rot_readable(&key.store_key()) {
+            self.trace
+                .line(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+            self.count_corruption(node, "corrupt_records");
+            if key.bucket != self.layout.bucket {
+                self.strong.harmed.insert(node);
+            }
+            self.record_damage(node, key);
+        }
+    }
+
+    /// Returns a random node whose copy of a record may be destroyed.
+    pub(super) fn choose_victim(&mut self, key: &RecordKey) -> Option<usize> {
+        let replicas = Replicas::new(self.rings.newest());
+        let nodes: Vec<usize> = (0..self.processes.len())
+            .filter(|node| self.copy_on(*node, key).is_some())
+            .filter(|node| self.may_corrupt(&replicas, *node, key))
+            .collect();
+        (!nodes.is_empty()).then(|| *self.nemesis.disks.pick(&nodes))
+    }
+
+    /// Returns the range of a block that begins with `key`. As in a real store, the range extends to the
+    /// neighbouring records, and so includes keys that do not exist.
+    fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> Gap {
+        let rng = &mut self.nemesis.disks;
+        // Other runs may create buckets whose writes have one copy.
+        let has_fixed_buckets =
+            self.options.bucket_interval.is_none() && !self.options.sites.is_on();
+        let bucket = (!has_fixed_buckets || rng.chance(750_000)).then_some(key.bucket);
+        let in_block = |other: &&RecordKey| bucket.is_none_or(|id: BucketId| id == other.bucket);
+        let mut tokens: Vec<u64> = stored.iter().filter(in_block).map(|it| it.token).collect();
+        tokens.sort_unstable();
+        tokens.dedup();
+        let (before, rest) = tokens.split_at(tokens.partition_point(|token| *token < key.token));
+        let after = rest.get(*rng.pick(&[1, 2, 4, 8, 32]));
+        Gap {
+            first: before.last().map_or(0, |token| token + 1),
+            last: after.map_or(u64::MAX, |token| token - 1),
+            bucket,
+        }
+    }
+
+    fn may_lose_block(&self, replicas: &Replicas, node: usize, gap: Gap) -> bool {
+        let overlaps = |other: &Gap| overlap(gap, *other);
+        // Look at the keys of all nodes, because a gap also makes absent keys unreadable.
+        (0..self.processes.len()).all(|other| {
+            let keys = self.record_keys_on(other);
+            let mut affected = keys.iter().filter(|key| contains(gap, key));
+            (other == node || !self.processes[other].disk.gaps().iter().any(overlaps))
+                && affected.all(|key| self.may_corrupt(replicas, node, key))
+        })
+    }
+
+    /// Returns whether all other replicas of a record are intact, and no write depends on this node's copy.
+    fn may_corrupt(&self, replicas: &Replicas, node: usize, key: &RecordKey) -> bool {
+        let dead = &self.node_loss.dead;
+        let mut others = replicas.in_any_ring(self, key);
+        others.retain(|other| *other != node && !dead.contains(other));
+        if dead.contains(&node)
+            || !self.copies_are_spread()
+            || !others.iter().all(|other| self.is_intact(*other, key))
+        {
+            return false;
+        }
+        // A write is acknowledged with two copies, so the first loss is always safe.
+        let is_first_loss = dead.is_empty() && !self.was_damaged_elsewhere(node, key);
+        let held = self.copy_on(node, key).map(|record| record.version_set);
+        is_first_loss || self.is_replicated_without(replicas, node, key, &held.unwrap_or_default())
+    }
+
+    /// Returns whether a node may die permanently although other nodes have lost copies.
+    pub(super) fn may_die(&self, node: usize) -> bool {
+        let replicas = Replicas::new(self.rings.newest());
+        let disk = &self.processes[node].disk;
+        let records = disk.readable(Table::Objects).into_iter();
+        let records = records.filter_map(|(key, bytes)| Some((RecordKey::parse(&key)?, bytes)));
+        let hints = disk.readable(Table::Hints).into_iter();
+        let hints = hints.filter_map(|(key, bytes)| Some((RecordKey::parse_hint(&key)?.1, bytes)));
+        records
+            .chain(hints)
+            .filter(|(key, _)| replicas.writes_two_copies(key.bucket))
+            .filter(|(key, _)| self.was_damaged_elsewhere(node, key))
+            .all(|(key, bytes)| {
+                let held = format::decode(&key, &bytes).map(|record| record.version_set);
+                self.is_replicated_without(&replicas, node, &key, &held.unwrap_or_default())
+            })
+    }
+
+    fn was_damaged_elsewhere(&self, node: usize, key: &RecordKey) -> bool {
+        let mut damages = self.damages.iter().enumerate();
+        damages.any(|(other, damage)| other != node && damage.has_ever_affected(key))
+    }
+
+    /// Returns whether another replica is intact, and every such replica has all of `held`. A new owner is
+    /// exempt because its transfer will bring the record, unless it may have lost what was transferred.
+    fn is_replicated_without(
+        &self,
+        replicas: &Replicas,
+        node: usize,
+        key: &RecordKey,
+        held: &VersionSet,
+    ) -> bool {
+        let serving = replicas.serving(self, key);
+        let mut others = replicas.in_any_ring(self, key);
+        others.retain(|other| {
+            *other != node
+                && self.is_intact(*other, key)
+                && (serving.contains(other) || self.damages[*other].has_ever_affected(key))
+        });
+        others.iter().any(|other| serving.contains(other))
+            && others.iter().all(|other| {
+                let copy = self.copy_on(*other, key).map(|record| record.version_set);
+                matches!(copy.unwrap_or_default().merge(held), Ok(false))
+            })
+    }
+
+    /// Counts a fault for the summary of the run, together with the rare situations in which it strikes.
+    fn count_corruption(&mut self, node: usize, name: &'static str) {
+        let mut damages = self.damages.iter().enumerate();
+        let is_second =
+            damages.any(|(other, it)| other != node && it.affects_record(self.now, |_| true));
+        let is_changing = !self.rings.is_stable();
+        for (name, applies) in [
+            (name, true),
+            ("corrupt_nodes_in_change", is_second && is_changing),
+            ("corrupt_in_removal", !self.awaited_dead().is_empty()),
+        ] {
+            *self.nemesis.counts.entry(name).or_default() += u64::from(applies);
+        }
+    }
+}
