@@ -6,7 +6,10 @@ use quorate_wire::{GetRequest, Request, WriteRequest};
 use crate::{
     clients::{callers::Callers, workload::Call},
     options::Options,
-    oracle::tokens::{BUCKETS, Tokens},
+    oracle::{
+        gaps::Losses,
+        tokens::{BUCKETS, Tokens},
+    },
     world::{Event, World, rng::Rng},
 };
 
@@ -31,6 +34,7 @@ pub(crate) struct TokenClients {
     callers: Callers,
     is_on: bool,
     pub(crate) oracle: Tokens,
+    pub(crate) losses: Losses,
 }
 
 impl TokenClients {
@@ -40,6 +44,7 @@ impl TokenClients {
             callers: Callers::new(options, 0x70cf),
             is_on: options.bucket_interval.is_some() || !options.sites.homes.is_empty(),
             oracle: Tokens::default(),
+            losses: Losses::default(),
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Replicas move in such a run, so no fixed choice of victims can protect the last copy of a write. Instead,
 //! the simulator inspects the disks before each fault, and skips a fault that could destroy such a copy.
+//! The exception is the single-replica buckets of the fencing-token clients, whose values may be lost.
 
 use quorate_core::{
     model::versions::VersionSet,
@@ -41,6 +42,22 @@ impl World {
         let node = self.nemesis.disks.index(self.processes.len());
         let replicas = Replicas::new(self.rings.newest());
         let mut keys = self.record_keys_on(node);
+        if self.nemesis.disks.chance(30_000) {
+            self.accept_losses();
+        }
+        if let Some(key) = keys
+            .iter()
+            .find(|key| replicas.has_single_replica(key.bucket))
+            && self.keeps_uncovered_gaps()
+        {
+            let gap = self.block_around(key, &keys);
+            // During a ring change, the other owner may have a copy.
+            if self.rings.is_stable() && replicas.serving(self, key) == [node] {
+                self.tokens.losses.keys.insert(key.clone());
+            }
+            self.count_corruption(node, "uncovered_gaps");
+            return self.lose_range(node, gap);
+        }
         keys.retain(|key| replicas.writes_two_copies(key.bucket));
         if keys.is_empty() {
             return;
@@ -55,6 +72,12 @@ impl World {
         } else if self.may_corrupt(&replicas, node, &key) {
             self.corrupt_record(node, key);
         }
+    }
+
+    /// Returns whether an uncovered gap must outlast ring changes. The previous release does not pass gaps
+    /// on, and a dead node cannot.
+    const fn keeps_uncovered_gaps(&self) -> bool {
+        !self.options.upgrades && self.options.loss.is_none()
     }
 
     /// Corrupts a node's copy of a record in such a way that scans can pass it.

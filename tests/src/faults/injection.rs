@@ -382,7 +382,7 @@ impl World {
         spread.then_some((owners[key % owners.len()], number))
     }
 
-    /// Corrupts one copy of a counter, a document or a strong key. In a fixed ring, `number` selects the owner.
+    /// Corrupts one copy of a counter, a document or a strong key. In a fixed ring, `number` picks it.
     pub(crate) fn damage_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
         if self.options.ring_interval.is_some() {
             if let Some(node) = self.choose_victim(&key) {

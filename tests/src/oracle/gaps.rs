@@ -1,10 +1,11 @@
 //! P1, P8: a node closes a gap only after it has fetched the lost records that other replicas hold. Once
-//! faults stop, every gap closes.
+//! faults stop, every such gap closes. A gap without another replica stays open, and moves with its range,
+//! until the operator accepts the loss.
 //!
 //! A gap is the key range of a lost block. A node does not know which records it has lost, but the simulator
 //! does.
 
-use std::{mem, sync::Arc};
+use std::{collections::BTreeSet, mem, sync::Arc};
 
 use quorate_core::{
     cluster::buckets::Catalogue,
@@ -15,7 +16,8 @@ use quorate_core::{
         gap::Gap,
     },
 };
-use quorate_ring::{ClusterConfig, Ring, Token};
+use quorate_ring::{ClusterConfig, Placement, Ring, Token};
+use quorate_wire::{LostRange, MaintenanceRequest};
 
 use super::{Broken, CheckResult, convergence::RECOVERY_MAX, tokens};
 use crate::world::World;
@@ -29,6 +31,15 @@ pub(super) struct LostRecord {
     pub(super) key: RecordKey,
     /// The values that other nodes held at that time, as (node, version).
     pub(super) copies: Vec<(usize, Dot)>,
+}
+
+/// The losses in buckets that have a single replica.
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    /// The records whose only copy was destroyed.
+    pub(crate) keys: BTreeSet<RecordKey>,
+    /// The buckets for which the operator has sent `accept-loss`. The request may arrive at any later time.
+    accepted: BTreeSet<BucketId>,
 }
 
 /// Finds the replicas of any record under one configuration.
@@ -60,6 +71,10 @@ impl Replicas {
         name.filter(|name| !tokens::BUCKETS.contains(name))
             .and_then(|name| self.catalogue.find(name).ok())
             .is_some_and(|bucket| bucket.info.w > 1)
+    }
+
+    pub(crate) fn has_single_replica(&self, bucket: BucketId) -> bool {
+        self.catalogue.placement(bucket) == Some(Placement::new(1))
     }
 
     /// Returns the replicas that serve reads.
@@ -175,6 +190,53 @@ impl World {
         })
     }
 
+    /// Checks that the current replica of each irrecoverable record has a gap for it.
+    pub(super) fn check_uncovered_gaps(&self) -> CheckResult {
+        let Losses { keys, accepted } = &self.tokens.losses;
+        for key in keys.iter().filter(|key| !accepted.contains(&key.bucket)) {
+            let serving = Replicas::new(self.rings.newest()).serving(self, key);
+            if let Some(node) = serving.iter().find(|node| !self.is_in_gap(**node, key)) {
+                let name = &self.processes[*node].name;
+                let detail = format!("{name} has no gap for {key}, whose loss nobody has accepted");
+                return Err(Broken::new(PROMISE, self.now, detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `accept-loss` for the gaps of single-replica buckets. All other gaps must close by themselves.
+    pub(crate) fn accept_losses(&mut self) {
+        self.rule(self.check_uncovered_gaps());
+        let replicas = Replicas::new(self.rings.newest());
+        for target in 0..self.processes.len() {
+            let mut ranges = Vec::new();
+            for Gap {
+                first,
+                last,
+                bucket,
+            } in self.processes[target].disk.gaps()
+            {
+                if let Some(id) = bucket.filter(|id| replicas.has_single_replica(*id)) {
+                    self.tokens.losses.accepted.insert(id);
+                    let bucket = replicas.catalogue.name(id).unwrap_or_default().to_owned();
+                    ranges.push(LostRange {
+                        bucket,
+                        bucket_id: id.0,
+                        first,
+                        last,
+                    });
+                }
+            }
+            if !ranges.is_empty() {
+                let node = self.processes[target].name.clone();
+                self.ask_node(
+                    target,
+                    MaintenanceRequest::AcceptLoss { node, ranges }.within(1_000),
+                );
+            }
+        }
+    }
+
     /// Waits until all gaps have closed. Call it after faults and ring changes have ended.
     pub(crate) fn wait_for_refills(&mut self) -> CheckResult {
         let limit = self.now + RECOVERY_MAX;
@@ -186,6 +248,7 @@ impl World {
                 let detail = format!("{} still has {:?}", process.name, process.disk.gaps());
                 return Err(Broken::new(PROMISE, self.now, detail));
             }
+            self.accept_losses();
             self.run_until(self.now + SECOND);
         }
         Ok(())

@@ -714,6 +714,7 @@ impl World {
     /// Checks the invariants that hold at any time.
     pub(crate) fn audit(&mut self) {
         self.record_repairs();
+        self.rule(self.check_uncovered_gaps());
         if self.faulty {
             let node = self.queries.some_node(self.processes.len());
             self.check_entries(node);
