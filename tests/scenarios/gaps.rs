@@ -416,11 +416,13 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
             "{mode:?}"
         );
         assert_eq!(cluster.gaps(), []);
+        let kept = cluster.story.world.processes[node]
+            .disk
+            .synced(Table::Meta, &quarantined);
         assert_eq!(
-            cluster.story.world.processes[node]
-                .disk
-                .synced(Table::Meta, &quarantined),
-            None
+            kept.is_some(),
+            mode == Mode::Strong,
+            "a higher ballot supersedes nothing"
         );
         assert!(
             !cluster
@@ -457,6 +459,15 @@ fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_los
     cluster.lose_on(2);
     cluster.begin_change(Stage::Leave, &[cluster.replicas[0]]);
     cluster.story.wait_until_settled();
+    cluster.expect_loss(2);
+    // While the other corrupt replica is down, no restarted node can find out again what is lost.
+    let corrupt = cluster.replicas[1];
+    cluster.story.world.crash(corrupt, None);
+    for node in (0..5).filter(|node| *node != corrupt) {
+        cluster.restart(node);
+    }
+    cluster.expect_loss(0);
+    cluster.story.world.start(corrupt);
     let nodes = cluster.expect_loss(2);
     cluster.accept(&nodes);
     cluster.expect_no_loss(&["old"]);
@@ -494,4 +505,19 @@ fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
     assert_eq!(built(&cluster), [false, true]);
     cluster.accept(&nodes);
     assert_eq!(built(&cluster), [true, true]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_keys_are_recovered_before_their_gap_closes() {
+    let mut cluster = Cluster::new(Mode::Strong, 3);
+    for position in 0..3 {
+        cluster.lose(cluster.replicas[position], cluster.around(5, 5));
+        let closes = (0..2_000).any(|_| {
+            cluster.story.wait(5);
+            cluster.gaps().is_empty()
+        });
+        assert!(closes);
+    }
+    cluster.expect_no_loss(&["old"]);
 }

@@ -146,7 +146,8 @@ pub(crate) struct Replica {
     done: VecDeque<(Caller, Location, Done)>,
     damaged: VecDeque<Damage>,
     damages: Damages,
-    /// The lost ranges. A strong key's record there may be an outdated copy, so this node must not vote on it.
+    /// The gaps that are not known to be covered. A strong key's record there may be an outdated copy from a
+    /// transfer, so this node must not vote on it.
     pub(crate) abstains_in: Vec<Gap>,
     changes: VecDeque<RecordChange>,
 }
@@ -749,8 +750,8 @@ impl Replica {
         // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
         let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
-        let recovers = recovers || received.changed && self.damages.is_unrecoverable(&location.key);
-        let suspect = entry.latest.is_suspect() && !recovers;
+        let replaces_loss = || received.changed && self.damages.is_unrecoverable(&location.key);
+        let suspect = entry.latest.is_suspect() && !recovers && !replaces_loss();
         if !received.changed && suspect == entry.latest.is_suspect() {
             return Waits::ForPendingWrites;
         }

@@ -149,8 +149,8 @@ pub struct Welcome {
 pub struct ReplicaReport {
     /// True if the member is registered, and is neither rebuilding nor quarantining.
     pub is_serving: bool,
-    /// The first token, the last token and the bucket id of each [gap](crate::storage::gap).
-    pub gaps: Vec<(u64, u64, Option<u64>)>,
+    /// The ranges in which the member may have lost records.
+    pub gaps: Vec<crate::storage::gap::Gap>,
 }
 
 /// Encodes member records for disk and network.

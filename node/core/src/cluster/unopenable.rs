@@ -15,7 +15,6 @@ use super::{
     buckets::Catalogue,
     pending::{ReplicaReport, Welcome},
 };
-use crate::storage::BucketId;
 
 /// Why a store must stay in place. Nodes are given by their names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -143,15 +142,14 @@ fn has_shared_gap(
     report: &ReplicaReport,
 ) -> bool {
     let partitions = config.ring.partitions();
-    report.gaps.iter().any(|&(first, last, bucket)| {
-        let placements = match bucket {
-            Some(id) => Vec::from_iter(catalogue.placement(BucketId(id))),
+    report.gaps.iter().any(|gap| {
+        let placements = match gap.bucket {
+            Some(id) => Vec::from_iter(catalogue.placement(id)),
             None => catalogue.placements(),
         };
         (0..partitions.count()).map(Partition).any(|partition| {
             let (low, high) = partitions.tokens(partition).into_inner();
-            first <= high
-                && low <= last
+            gap.overlaps(low, high)
                 && placements.iter().any(|placement| {
                     let owners = config.ring.partition_owners(partition, *placement);
                     nodes.iter().all(|node| owners.contains(node))

@@ -214,10 +214,15 @@ impl Parts {
 
     /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
     pub(super) fn record_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+        let known = shared.cluster.gaps.len();
         for gap in gaps {
             if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
                 shared.cluster.gaps.insert(at, gap);
-                shared.replica.on_gap_opened(shared.out.ticket_counter());
+                shared.replica.abstains_in.push(gap);
+                // Once is enough for all gaps of one report.
+                if shared.cluster.gaps.len() == known + 1 {
+                    shared.replica.on_gap_opened(shared.out.ticket_counter());
+                }
                 self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
                 self.damage_totals.found += u64::from(!self.rebalance.refill.knows(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.

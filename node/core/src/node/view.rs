@@ -143,13 +143,10 @@ impl<'a> View<'a> {
     }
 
     pub(super) fn replica_report(self) -> ReplicaReport {
-        let gaps = self.shared.cluster.gaps.iter();
         ReplicaReport {
             is_serving: self.shared.replica.lifecycle() == Lifecycle::Serving
                 && self.is_authoritative(),
-            gaps: gaps
-                .map(|gap| (gap.first, gap.last, gap.bucket.map(|id| id.0)))
-                .collect(),
+            gaps: self.shared.cluster.gaps.clone(),
         }
     }
 

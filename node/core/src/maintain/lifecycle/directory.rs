@@ -319,7 +319,8 @@ impl Comparison {
 /// covers the quarantined record's version vector.
 ///
 /// A record that was quarantined because of corruption only stands in for its lost successors. Once its gap
-/// is closed, it is also redundant if the live record supersedes it.
+/// is closed, it is also redundant if the live record supersedes it. A higher ballot does not show that,
+/// because a strong key starts from nothing after an accepted loss.
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes, gaps: &[Gap]) -> bool {
     let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
         let (why, record) = quarantine::unwrap(value)?;
@@ -329,6 +330,8 @@ pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes, gaps: &[
     });
     decoded.is_some_and(|(quarantined, replica, is_refilled)| {
         !replica.suspect && replica.version_set.holds_all_of(&quarantined)
-            || is_refilled && replica.version_set.includes(&quarantined)
+            || is_refilled
+                && quarantined.strong().is_none()
+                && replica.version_set.includes(&quarantined)
     })
 }

@@ -190,11 +190,12 @@ impl Refill {
         self.publish_loss(cx, &lost);
     }
 
-    /// Lets the replica accept writes in `unrecoverable`, and stops its votes on strong keys in lost ranges.
+    /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
     fn publish_loss(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
         cx.replica
             .set_unrecoverable(without_strong(cx.cluster, unrecoverable));
-        cx.replica.abstains_in.clone_from(&self.lost);
+        let doubtful = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
+        cx.replica.abstains_in.clone_from(doubtful);
     }
 
     /// Stores the gaps that no source of a plan covers, and then lets the plan complete.
@@ -225,7 +226,9 @@ impl Refill {
             return cx.out.persist(batch, Continuation::Gaps(change));
         }
         if is_moving {
-            self.refilled = union(cluster, &self.refilled, &coverage.covered(is_pulled));
+            // An aborted change may have refilled a range that has been lost since.
+            let earlier = difference(cluster, &self.refilled, &uncovered);
+            self.refilled = union(cluster, &earlier, &coverage.covered(is_pulled));
         }
         if !uncovered.is_empty() && !coverage.is_provisional() {
             self.lost = union(cluster, &self.lost, &uncovered);
@@ -270,7 +273,7 @@ impl Refill {
         }
     }
 
-    /// Ends the recovery of the records that no other replica can confirm.
+    /// Ends the recovery of the records that no other replica can confirm, and recovers refilled strong keys.
     fn start_sweep(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, formerly_lost: &[Gap]) {
         let cluster = cx.cluster;
         // A strong key may vote again only after a fence, which an acceptance and a ring change both have.
@@ -279,14 +282,19 @@ impl Refill {
         let lost = without_strong(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
         self.publish_loss(cx, &ranges);
-        self.step = if ranges.is_empty() {
+        let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
+        let to_recover = select(cluster, &covered, &[], |bucket, token| {
+            is_strong(cluster, Some(bucket))
+                && replicas(cluster, bucket, token).contains(&cluster.me)
+        });
+        self.step = if ranges.is_empty() && to_recover.is_empty() {
             Step::Closing(cx.out.peek_ticket())
         } else {
             let handle = cx.out.new_handle();
             let stays_open = difference(cluster, &self.lost, &self.accepted);
             operations.register(
                 handle,
-                SweepOp::new(handle, ranges, stays_open, cx.now.mono),
+                SweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
             );
             Step::Sweeping(handle)
         };

@@ -1,6 +1,10 @@
-//! Gives up the recovery of the records in some ranges, after all other replicas have sent what they have.
+//! Deals with the suspect and unreadable records in gaps, after all other replicas have sent what they have.
 //!
-//! A suspect record counts for quorums again. An unreadable record is deleted, unless its gap stays open.
+//! In a lost range, their recovery is given up: a suspect record counts for quorums again, and an unreadable
+//! one is deleted unless its gap stays open. In a covered range, strong keys are recovered before the gap
+//! closes. If another replica lost them meanwhile, neither could recover, and only the gaps would show that.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -22,11 +26,18 @@ use crate::{
     },
 };
 
+/// How often a page is scanned again while its keys are being recovered, and how many times. After that, a
+/// key is left to its next access.
+const RECOVERY_POLL: Duration = Duration::from_millis(100);
+const RECOVERY_POLLS_MAX: u32 = 100;
+
 #[derive(Debug)]
 pub(super) struct SweepOp {
     handle: OpHandle,
     /// The ranges that are left. The last one is being scanned.
     ranges: Vec<Gap>,
+    /// The number of ranges at the front whose recovery is given up.
+    given_up: usize,
     stays_open: Vec<Gap>,
     /// The store key at which the current page begins; `None` at the start of a range.
     cursor: Option<Bytes>,
@@ -35,24 +46,30 @@ pub(super) struct SweepOp {
     /// The number of scans and jobs in progress.
     pending: usize,
     has_failed: bool,
+    is_recovering: bool,
+    polls: u32,
     wake: Instant,
 }
 
 impl SweepOp {
-    pub(super) const fn new(
+    pub(super) fn new(
         handle: OpHandle,
-        ranges: Vec<Gap>,
+        to_give_up: Vec<Gap>,
+        to_recover: Vec<Gap>,
         stays_open: Vec<Gap>,
         now: Instant,
     ) -> Self {
         Self {
             handle,
-            ranges,
+            given_up: to_give_up.len(),
+            ranges: [to_give_up, to_recover].concat(),
             stays_open,
             cursor: None,
             next: None,
             pending: 0,
             has_failed: false,
+            is_recovering: false,
+            polls: 0,
             wake: now,
         }
     }
@@ -74,6 +91,7 @@ impl SweepOp {
         cx.out.scan(Purpose::Comparison(self.handle), scan);
         self.pending = 1;
         self.has_failed = false;
+        self.is_recovering = false;
         self.wait()
     }
 
@@ -84,11 +102,19 @@ impl SweepOp {
             };
             let deletes_unreadable = !in_gaps(&self.stays_open, key.bucket, key.token);
             let held = Held::decode(&key, value);
-            if held.is_suspect() && (deletes_unreadable || matches!(held, Held::Present(_))) {
-                let job = Job::EndRecovery { deletes_unreadable };
-                cx.submit_for(Caller::Item(self.handle, 0), &key, job);
-                self.pending += 1;
-            }
+            let job = if !held.is_suspect() {
+                continue;
+            } else if self.ranges.len() > self.given_up {
+                // The read starts the recovery.
+                self.is_recovering = true;
+                Job::Read
+            } else if deletes_unreadable || matches!(held, Held::Present(_)) {
+                Job::EndRecovery { deletes_unreadable }
+            } else {
+                continue;
+            };
+            cx.submit_for(Caller::Item(self.handle, 0), &key, job);
+            self.pending += 1;
         }
     }
 }
@@ -107,7 +133,7 @@ impl Operation for SweepOp {
                 cx.together(|cx| self.submit_jobs(cx, &records));
             }
             Input::Notice(Notice::Item(_, done)) => {
-                self.has_failed |= matches!(done, Done::Refused(_))
+                self.has_failed |= matches!(done, Done::Refused(_));
             }
             Input::Timeout if self.pending == 0 => return self.scan(cx),
             Input::Timeout
@@ -121,6 +147,12 @@ impl Operation for SweepOp {
         if self.pending > 0 || self.has_failed {
             return self.wait();
         }
+        if self.is_recovering && self.polls < RECOVERY_POLLS_MAX {
+            self.polls += 1;
+            self.wake = cx.now.mono + RECOVERY_POLL;
+            return self.wait();
+        }
+        self.polls = 0;
         self.cursor = self.next.take();
         if self.cursor.is_none() {
             self.ranges.pop();
