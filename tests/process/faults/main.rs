@@ -13,4 +13,5 @@ mod cluster;
 mod conformance;
 mod http;
 mod load;
+mod pairs;
 mod revocation;

@@ -17,6 +17,7 @@ mod command;
 mod dev;
 pub mod embedded;
 mod engines;
+pub mod files;
 pub mod http;
 pub mod output;
 mod ports;

@@ -5,10 +5,16 @@ use std::{
     fs::{self, OpenOptions},
     io::{self, Read as _},
     os::unix::fs::FileExt as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
-use quorate_harness::{Dev, on_each_engine, output::export, quorate, wait_until, words};
+use quorate_harness::{
+    Dev,
+    files::{files, tables},
+    on_each_engine,
+    output::{export, printed},
+    quorate, wait_until, words,
+};
 
 const KEYS: usize = 100;
 
@@ -36,31 +42,6 @@ fn fill(dev: &Dev, bucket: &str) {
     dev.ok(&["cluster", "wait-converged"]);
 }
 
-/// Returns the sizes and paths of a node's engine files that `is_wanted`, the largest last.
-fn files(dev: &Dev, number: u16, is_wanted: fn(&Path) -> bool) -> Vec<(u64, PathBuf)> {
-    let engine = dev.path(&format!("node{number}/data/engine"));
-    let folders = [engine.join("keyspaces/1/tables"), engine].map(fs::read_dir);
-    let paths = folders
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|file| file.unwrap().path());
-    // A compaction may remove a file at any time.
-    let mut files: Vec<_> = paths
-        .filter(|path| is_wanted(path))
-        .filter_map(|path| Some((path.metadata().ok()?.len(), path)))
-        .collect();
-    files.sort();
-    files
-}
-
-fn tables(dev: &Dev, number: u16) -> Vec<(u64, PathBuf)> {
-    files(dev, number, |path| {
-        path.extension().is_some_and(|kind| kind == "sst")
-            || path.parent().unwrap().ends_with("tables")
-    })
-}
-
 fn bytes(dev: &Dev, number: u16) -> u64 {
     tables(dev, number).iter().map(|(bytes, _)| bytes).sum()
 }
@@ -76,23 +57,12 @@ fn damage(dev: &Dev, number: u16) {
 
 fn wait_until_whole(dev: &Dev) {
     wait_until("all copies are whole", || {
-        // This fails if a node restarts to set its store aside.
         dev.run(&["scrub", "--wait"]).result()?;
         let verified = dev.run(&["verify"]).result()?;
         (verified["records"] == 3 * KEYS)
             .then_some(())
             .ok_or(verified)
     });
-}
-
-/// True if n1 has kept corrupt data: one table with fjall, and otherwise the whole store.
-fn has_set_aside(dev: &Dev, engine: &str) -> bool {
-    let kind = if engine == "fjall" {
-        "damaged"
-    } else {
-        "refused"
-    };
-    dev.path(&format!("node1/data/engine.{kind}-1")).exists()
 }
 
 fn gaps(dev: &Dev, number: usize) -> u64 {
@@ -125,9 +95,9 @@ fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down(eng
     assert_eq!((partial.exit, done), (1, vec![true, true, false]));
 }
 
-#[test]
-fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
-    let dev = Dev::with_engine(3, "fjall");
+on_each_engine!(damaged_blocks_are_rebuilt_once_the_other_replicas_are_up);
+fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
+    let dev = Dev::with_engine(3, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
     dev.node("stop", 3);
@@ -137,12 +107,16 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
     }
     dev.ok(&["scrub"]);
     wait_until("both tell of the loss", || {
-        gaps(&dev, 1) == 1 && gaps(&dev, 2) == 1
+        gaps(&dev, 1) > 0 && gaps(&dev, 2) > 0
     });
     wait_until("the log names the missing replica", || {
         let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
         log.lines()
             .any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
+    });
+    wait_until("the status names the missing replica", || {
+        printed(&dev, "cluster status")
+            .contains("the refill on n1 waits for n3, which is unreachable")
     });
     // Keys outside the lost token range remain available. Which keys those are depends on the ring's
     // random hash seed.
@@ -165,20 +139,6 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up() {
     assert_eq!((gaps(&dev, 1), gaps(&dev, 2)), (0, 0));
 }
 
-on_each_engine!(a_ring_change_does_not_wait_for_a_damaged_block);
-fn a_ring_change_does_not_wait_for_a_damaged_block(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
-    fill(&dev, "default");
-    dev.ok(&["compact"]);
-    dev.ok(&["dev", "add"]);
-    dev.ok(&["ring", "stage", "join", "n4"]);
-    damage(&dev, 1);
-    wait_until("the change is committed", || dev.commit().result());
-    dev.ok(&["ring", "wait", "--timeout", "2m"]);
-    wait_until_whole(&dev);
-    assert!(has_set_aside(&dev, engine));
-}
-
 on_each_engine!(a_single_node_with_a_full_disk_says_so_and_takes_deletes);
 fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
     let dev = Dev::with_engine(1, engine);
@@ -193,71 +153,27 @@ fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
     dev.ok(&["delete", "locks", "k", "--blind"]);
 }
 
-on_each_engine!(a_corrupt_block_is_never_served_and_needs_no_operator);
-fn a_corrupt_block_is_never_served_and_needs_no_operator(engine: &str) {
-    let dev = Dev::with_engine(3, engine);
+on_each_engine!(single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted);
+fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &str) {
+    let dev = Dev::with_engine(1, engine);
     fill(&dev, "default");
-    let read_all = || -> Vec<_> {
-        let read = |key| {
-            wait_until("n1 responds", || {
-                let got = dev.through(1, &words(&format!("get default {key} --r 1")));
-                assert_ne!(got.exit, 3, "key {key} counts as missing");
-                (got.exit == 0).then(|| blake3::hash(got.values().concat().as_bytes()))
-            })
-        };
-        (0..KEYS).map(read).collect()
-    };
-    let before = read_all();
     dev.ok(&["compact"]);
     damage(&dev, 1);
-    assert_eq!(read_all(), before);
-    wait_until_whole(&dev);
-    assert!(has_set_aside(&dev, engine));
-    assert_eq!(dev.engine(1), engine);
-}
-
-/// Corrupts a block on n1, and waits until it runs with that store.
-#[cfg(feature = "rocksdb")]
-fn keeps_corrupt_store(dev: &Dev) {
-    damage(dev, 1);
-    wait_until("n1 reports that it keeps its store", || {
+    wait_until("the status names the remedy", || {
         dev.run(&["scrub"]);
-        dev.log(1).contains("is kept because")
+        printed(&dev, "cluster status").contains("accept-loss n1")
     });
-    assert!(!has_set_aside(dev, "rocksdb"));
-}
-
-#[test]
-#[cfg(feature = "rocksdb")]
-fn a_corrupt_single_node_serves_what_is_readable() {
-    let dev = Dev::with_engine(1, "rocksdb");
-    fill(&dev, "default");
-    dev.ok(&["compact"]);
-    keeps_corrupt_store(&dev);
-    dev.insist(&words("bucket create other"));
-    let exits = (0..KEYS).map(|key| dev.run(&["get", "default", &key.to_string()]).exit);
-    let failed: Vec<_> = exits.filter(|exit| *exit != 0).collect();
+    let get = |key: &usize| dev.run(&["get", "default", &key.to_string()]).exit;
+    let lost: Vec<_> = (0..KEYS).filter(|key| get(key) != 0).collect();
+    assert!((1..10).contains(&lost.len()), "{lost:?}");
     assert!(
-        (1..10).contains(&failed.len()) && !failed.contains(&3),
-        "{failed:?}"
+        lost.iter().all(|key| get(key) != 3),
+        "a lost key counts as absent"
     );
-    wait_until("the scrub reports the corruption", || {
-        let scrubbed = dev.run(&["scrub", "--wait"]);
-        scrubbed.exit != 0 && scrubbed.json.to_string().contains("is corrupt")
+    dev.ok(&words("accept-loss n1 --yes"));
+    wait_until("the lost keys are absent", || {
+        gaps(&dev, 1) == 0 && lost.iter().all(|key| get(key) == 3)
     });
-}
-
-#[test]
-#[cfg(feature = "rocksdb")]
-fn a_corrupt_store_is_given_up_only_when_all_members_are_up() {
-    let dev = Dev::with_engine(3, "rocksdb");
-    fill(&dev, "default");
-    dev.ok(&["compact"]);
-    dev.node("stop", 3);
-    keeps_corrupt_store(&dev);
-    dev.node("start", 3);
-    wait_until("n1 sets its store aside", || has_set_aside(&dev, "rocksdb"));
-    wait_until_whole(&dev);
 }
 
 on_each_engine!(a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt);

@@ -1,0 +1,215 @@
+//! The table of fault pairs: each disk fault in each state of the cluster.
+//!
+//! One replica of every key stays intact, so no case may lose an acknowledged write or need `accept-loss`.
+
+mod data;
+mod disk;
+
+use std::{fs, thread, time::Duration};
+
+use quorate_harness::{Dev, output::printed, wait_until, words};
+use serde_json::{Value, json};
+
+use self::{
+    data::{
+        Availability::{Optional, Required},
+        Data,
+    },
+    disk::{Disk, Fault},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Stable,
+    Joining,
+    NodeDead,
+    NodeRebuilding,
+    /// The same fault strikes n2 as well as n1.
+    SecondNode,
+}
+
+/// Declares the tests `FAULT::STATE::ENGINE`. A cell names the engine on which the case runs by default.
+macro_rules! table {
+    ($($name:ident $fault:ident: $a:tt $b:tt $c:tt $d:tt $e:tt;)*) => {$(
+        mod $name {
+            table!(@cell $fault stable Stable $a);
+            table!(@cell $fault joining Joining $b);
+            table!(@cell $fault node_dead NodeDead $c);
+            table!(@cell $fault node_rebuilding NodeRebuilding $d);
+            table!(@cell $fault second_node SecondNode $e);
+        }
+    )*};
+    (@cell $fault:ident $name:ident $state:ident $sample:tt) => {
+        mod $name {
+            use crate::pairs::{Fault, State, run};
+
+            table!(@test fjall $sample fn fjall() { run(Fault::$fault, State::$state, "fjall"); });
+            #[cfg(feature = "rocksdb")]
+            table!(@test rocksdb $sample fn rocksdb() { run(Fault::$fault, State::$state, "rocksdb"); });
+        }
+    };
+    (@test fjall fjall $test:item) => { #[test] $test };
+    (@test rocksdb rocksdb $test:item) => { #[test] $test };
+    (@test $engine:tt $sample:tt $test:item) => { #[test] #[ignore = "not in the sample of fault pairs"] $test };
+}
+
+// The last two rows need the right to create a user namespace, so `.ci/run` selects their sample by name.
+table! {
+    //                              stable   joining  dead     rebuilding  second node
+    flipped_bit FlippedBit:         -        rocksdb  -        -           rocksdb;
+    truncated_table TruncatedTable: fjall    -        -        -           -;
+    missing_table MissingTable:     -        -        rocksdb  -           -;
+    read_error ReadError:           -        -        -        rocksdb     -;
+    no_space NoSpace:               -        -        -        -           -;
+    no_inodes NoInodes:             -        -        -        -           -;
+}
+
+/// The node that is dead or rebuilding.
+const OTHER: u16 = 3;
+
+fn run(fault: Fault, state: State, engine: &str) {
+    let loses_store =
+        engine == "fjall" && matches!(fault, Fault::TruncatedTable | Fault::MissingTable);
+    let has_one_victim = matches!(state, State::Stable | State::Joining);
+    // A majority of the members must keep their stores, and three must remain.
+    let nodes = if loses_store && !has_one_victim {
+        5
+    } else {
+        3 + u16::from(state == State::NodeDead)
+    };
+    let dev = Dev::with_engine(nodes, engine);
+    let mut data = Data::new(&dev);
+    data.write(0, Required);
+    dev.wait_until_settled();
+    dev.ok(&["compact"]);
+    data.write(1, Required);
+    let victims = 1..=1 + u16::from(state == State::SecondNode);
+    let mut disks: Vec<_> = victims
+        .map(|number| Disk::prepare(&dev, number, fault))
+        .collect();
+    dev.wait_until_settled();
+
+    strike(&dev, &mut disks, fault, state);
+    for disk in &disks {
+        data.check_node(&dev, disk.number);
+    }
+    let availability = if has_one_victim { Required } else { Optional };
+    data.write(2, availability);
+    poll_status(&dev, "the nodes have met the fault", |status| {
+        let is_met = disks.iter().all(|disk| disk.has_met_fault(status));
+        if !is_met {
+            // Only a compaction reads a block whose rows are all overwritten.
+            dev.run(&words("scrub --timeout 3s"));
+            dev.run(&words("compact --timeout 3s"));
+        }
+        is_met
+    });
+    data.check(2, availability);
+
+    if fault.is_exhaustion() {
+        disks.iter_mut().for_each(Disk::free_space);
+    }
+    poll_status(&dev, "the cluster has recovered", |status| {
+        for disk in &mut disks {
+            // fjall stops when a write or a compaction fails.
+            if engine == "fjall"
+                && (fault.is_exhaustion() || fault == Fault::ReadError)
+                && !dev.runs(disk.number)
+            {
+                disk.start();
+            }
+            // In the other states, the peers can confirm by themselves that they have the data.
+            if loses_store && !matches!(state, State::Stable | State::NodeRebuilding) {
+                disk.abandon_if_advised(status);
+            }
+        }
+        if state == State::NodeDead {
+            remove_dead_node_if_advised(&dev, status);
+        }
+        is_healthy(
+            status,
+            nodes + u16::from(state == State::Joining) - u16::from(state == State::NodeDead),
+        )
+    });
+    assert!(
+        loses_store || !disks.iter().any(Disk::has_given_up_store),
+        "a node has given up its store"
+    );
+    dev.ok(&words("ring wait"));
+    dev.wait_until_settled();
+    // This comes before the reads, whose read repair would complete an incomplete recovery.
+    dev.insist(&["verify"]);
+    data.check(3, Required);
+    data.write(3, Required);
+    dev.ok(&["compact"]);
+    data.check(3, Required);
+}
+
+/// Injects the fault, and puts the cluster into the state, so that the two overlap.
+fn strike(dev: &Dev, disks: &mut [Disk<'_>], fault: Fault, state: State) {
+    if state == State::Joining {
+        dev.ok(&words("dev add"));
+        dev.insist(&words("ring stage join n4"));
+    }
+    for disk in &mut *disks {
+        if !fault.is_exhaustion() {
+            dev.node("stop", disk.number);
+        }
+        disk.inject(disk.number == 1 && state != State::NodeRebuilding);
+    }
+    match state {
+        State::Stable | State::SecondNode => {}
+        // The change cannot finish without n1.
+        State::Joining => drop(wait_until("the join is committed", || {
+            dev.commit().result()
+        })),
+        State::NodeDead | State::NodeRebuilding => dev.node("kill", OTHER),
+    }
+    if !fault.is_exhaustion() {
+        disks.iter_mut().for_each(Disk::start);
+    }
+    if state == State::NodeRebuilding {
+        fs::remove_dir_all(dev.path(&format!("node{OTHER}/data"))).unwrap();
+        // The node may not become ready while the fault lasts.
+        dev.run(&["dev", "node", "start", &OTHER.to_string()]);
+    }
+}
+
+/// Polls slowly, because the commands would otherwise take the processor from the nodes.
+#[track_caller]
+fn poll_status(dev: &Dev, what: &str, mut is_done: impl FnMut(&Value) -> bool) {
+    wait_until(what, || {
+        let status = dev.run(&words("cluster status")).json;
+        if is_done(&status) {
+            return Ok(());
+        }
+        thread::sleep(Duration::from_secs(1));
+        Err(status.to_string())
+    });
+}
+
+fn remove_dead_node_if_advised(dev: &Dev, status: &Value) {
+    let remedy = format!("ring stage remove n{OTHER} --dead");
+    if status["cluster"]["ring_state"] == "stable"
+        && printed(dev, "cluster status").contains(&remedy)
+        && dev.run(&words(&remedy)).exit == 0
+        && let Some(digest) = dev.run(&words("ring plan")).json["digest"].as_str()
+    {
+        dev.run(&["ring", "commit", digest]);
+    }
+}
+
+fn is_healthy(status: &Value, members: u16) -> bool {
+    let is_whole = |node: &Value| {
+        let mut conditions = node["conditions"].as_array().unwrap().iter();
+        node["state"] == "up"
+            && node["version"] != ""
+            && node["gaps"] == 0
+            && node["rebuilding"] == false
+            && node["stalls"] == json!([])
+            && conditions.all(|condition| condition["kind"] == "corruption_found")
+    };
+    status["nodes"]
+        .as_array()
+        .is_some_and(|nodes| nodes.len() == usize::from(members) && nodes.iter().all(is_whole))
+}

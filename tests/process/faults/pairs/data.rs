@@ -1,0 +1,195 @@
+//! The keys of a case, and the values that a read of each may return.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Error};
+use quorate_harness::{Dev, wait_until, words};
+use tokio::runtime::Runtime;
+
+const KEYS: usize = 48;
+/// Unavailable keys time out together, but more requests than this could overload a slow machine.
+const CONCURRENCY: usize = 8;
+
+/// Whether requests may fail. Wrong values are never allowed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Availability {
+    Required,
+    Optional,
+}
+
+struct Key {
+    number: usize,
+    timeout: Duration,
+    /// The round of the last acknowledged write, and of later ones that failed. `None` is a delete.
+    allowed: Vec<Option<usize>>,
+}
+
+impl Key {
+    const fn is_strong(&self) -> bool {
+        self.number.is_multiple_of(4)
+    }
+
+    const fn bucket(&self) -> &'static str {
+        if self.is_strong() { "strong" } else { "plain" }
+    }
+
+    /// Returns incompressible bytes. Large values are stored in several pieces.
+    fn value(&self, round: usize) -> Vec<u8> {
+        let mut value = vec![
+            0;
+            if self.number.is_multiple_of(23) {
+                34_000
+            } else {
+                400
+            }
+        ];
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(format!("{} {round}", self.number).as_bytes());
+        hasher.finalize_xof().fill(&mut value);
+        value
+    }
+
+    async fn read(&self, client: &Client, replicas: u8) -> Result<quorate_client::Got, Error> {
+        let mut get = client
+            .get(self.bucket(), self.number.to_string())
+            .timeout(self.timeout);
+        if !self.is_strong() {
+            get = get.r(replicas).pr(replicas);
+        }
+        let got = get.send().await?;
+        let round_of = |value: &[u8]| {
+            (0..4)
+                .find(|round| self.value(*round) == value)
+                .expect("a written value")
+        };
+        let mut found: Vec<_> = got
+            .siblings
+            .iter()
+            .map(|sibling| Some(round_of(&sibling.value)))
+            .collect();
+        if found.is_empty() {
+            found.push(None);
+        }
+        assert!(
+            found.iter().all(|round| self.allowed.contains(round)),
+            "key {} of {} with r={replicas} has the rounds {found:?} instead of {:?}",
+            self.number,
+            self.bucket(),
+            self.allowed
+        );
+        Ok(got)
+    }
+
+    async fn write(&mut self, client: &Client, round: Option<usize>) -> Result<(), Error> {
+        let context = self.read(client, 2).await?.context;
+        let name = self.number.to_string();
+        self.allowed.push(round);
+        // The buckets have strict quorums, so every later read must see an acknowledged write.
+        if let Some(round) = round {
+            let put = client.put(self.bucket(), name, self.value(round));
+            put.context(&context).timeout(self.timeout).send().await?;
+        } else {
+            client
+                .delete(self.bucket(), name)
+                .timeout(self.timeout)
+                .send()
+                .await?;
+        }
+        self.allowed = vec![round];
+        Ok(())
+    }
+}
+
+pub(super) struct Data {
+    client: Client,
+    keys: Vec<Key>,
+    runtime: Runtime,
+}
+
+impl Data {
+    pub(super) fn new(dev: &Dev) -> Self {
+        dev.ok(&words("bucket create strong --mode strong"));
+        dev.ok(&words("bucket create plain --sloppy false"));
+        let runtime = Runtime::new().unwrap();
+        let key = |number| Key {
+            number,
+            timeout: Duration::ZERO,
+            allowed: vec![None],
+        };
+        Self {
+            client: runtime.block_on(dev.client()),
+            keys: (0..KEYS).map(key).collect(),
+            runtime,
+        }
+    }
+
+    /// Round 0 writes all keys. Each later round overwrites or deletes another two thirds of them.
+    pub(super) fn write(&mut self, round: usize, availability: Availability) {
+        let client = self.client.clone();
+        self.for_each_key(&client, availability, |client, mut key| async move {
+            let turn = key.number + round;
+            let result = if round > 0 && turn.is_multiple_of(3) {
+                Ok(())
+            } else {
+                let is_put = round == 0 || turn % 5 != 2;
+                key.write(&client, is_put.then_some(round)).await
+            };
+            (key, result)
+        });
+    }
+
+    /// Reads every key from that many replicas.
+    pub(super) fn check(&mut self, replicas: u8, availability: Availability) {
+        self.check_with(&self.client.clone(), replicas, availability);
+    }
+
+    /// Reads a node's own copies, where no other replica can hide a stale value. They must have converged.
+    pub(super) fn check_node(&mut self, dev: &Dev, number: u16) {
+        let builder = Client::builder(&dev.profile()).pin(dev.address(number));
+        if let Ok(client) = self.runtime.block_on(builder.connect()) {
+            self.check_with(&client, 1, Availability::Optional);
+        }
+    }
+
+    fn check_with(&mut self, client: &Client, replicas: u8, availability: Availability) {
+        self.for_each_key(client, availability, |client, key| async move {
+            let result = key.read(&client, replicas).await.map(drop);
+            (key, result)
+        });
+    }
+
+    /// Sends a request for each key, and repeats it until it succeeds if availability is required.
+    fn for_each_key<F>(
+        &mut self,
+        client: &Client,
+        availability: Availability,
+        request: impl Fn(Client, Key) -> F,
+    ) where
+        F: Future<Output = (Key, Result<(), Error>)> + Send + 'static,
+    {
+        let is_required = availability == Availability::Required;
+        let timeout = Duration::from_secs(if is_required { 20 } else { 3 });
+        let mut keys = std::mem::take(&mut self.keys).into_iter().peekable();
+        while keys.peek().is_some() {
+            let mut pending: Vec<_> = keys.by_ref().take(CONCURRENCY).collect();
+            wait_until("every key is available", || {
+                let start = |key| {
+                    self.runtime
+                        .spawn(request(client.clone(), Key { timeout, ..key }))
+                };
+                let tasks: Vec<_> = pending.drain(..).map(start).collect();
+                let mut outcome = Ok(());
+                for task in tasks {
+                    let (key, result) = self.runtime.block_on(task).unwrap();
+                    if result.is_err() && is_required {
+                        pending.push(key);
+                        outcome = result;
+                    } else {
+                        self.keys.push(key);
+                    }
+                }
+                outcome
+            });
+        }
+    }
+}
