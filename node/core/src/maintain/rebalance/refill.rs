@@ -388,7 +388,8 @@ impl Refill {
             let name = cluster.name(cluster.me);
             let message = format!(
                 "{name} lacks records that were in a corrupt block, and the other replicas cannot restore \
-                 them. Listings and reads of absent keys in that range fail until you run: quorate accept-loss {name}"
+                 them. Listings and reads of absent keys in that range fail until you run: \
+                 quorate accept-loss {name}"
             );
             NodeCondition::warning(ConditionKind::DataLoss, message)
         })

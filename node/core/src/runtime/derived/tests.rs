@@ -168,6 +168,10 @@ fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
     let lost = put_row(&fixture.record_key("a").store_key());
     fixture.write(vec![delete(lost.key()), gap.open()]);
     fixture.node.handle_gaps(vec![gap]);
+    // The gap stays open until the scans that began before its refill have ended.
+    fixture.hold_disk();
+    fixture.pass(1);
+    fixture.release_disk();
     fixture.hold_disk();
     // The batch that closes the gap reaches the disk, and the node might crash before it hears of that.
     fixture.pass(3_000);

@@ -135,7 +135,8 @@ fn accept_loss(
         GAP_REPORTS.require(cx.cluster.version()).map_err(|error| {
             let message = error.message;
             invalid(format!(
-                "{message}, or connect to {name} itself with --node HOST:PORT --pin"
+                "{message}, or connect to {name} itself: \
+                 `quorate accept-loss {name} --node HOST:PORT --pin`"
             ))
         })?;
     }

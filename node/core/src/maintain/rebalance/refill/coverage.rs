@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// Returns the parts of `gaps` whose tokens satisfy `keeps`, in a canonical form: sorted, as wide as possible,
+/// Returns the parts of `gaps` whose tokens satisfy `keeps`, in canonical form: sorted, as wide as possible,
 /// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `edges`.
 pub(super) fn select(
     cluster: &Cluster,
