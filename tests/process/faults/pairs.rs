@@ -160,9 +160,18 @@ fn strike(dev: &Dev, disks: &mut [Disk<'_>], fault: Fault, state: State) {
     match state {
         State::Stable | State::SecondNode => {}
         // The change cannot finish without n1.
-        State::Joining => drop(wait_until("the join is committed", || {
-            dev.commit().result()
-        })),
+        State::Joining => {
+            let epoch = || {
+                wait_until("n2 responds", || {
+                    dev.through(2, &words("ring show")).json["epoch"].as_u64()
+                })
+            };
+            let before = epoch();
+            wait_until("the join is committed", || {
+                try_commit(dev);
+                epoch() > before
+            });
+        }
         State::NodeDead | State::NodeRebuilding => dev.node("kill", OTHER),
     }
     if !fault.is_exhaustion() {
@@ -193,9 +202,15 @@ fn remove_dead_node_if_advised(dev: &Dev, status: &Value) {
     if status["cluster"]["ring_state"] == "stable"
         && printed(dev, "cluster status").contains(&remedy)
         && dev.run(&words(&remedy)).exit == 0
-        && let Some(digest) = dev.run(&words("ring plan")).json["digest"].as_str()
     {
-        dev.run(&["ring", "commit", digest]);
+        try_commit(dev);
+    }
+}
+
+/// Commits the staged change through the healthy n2. A commit that times out may still take effect.
+fn try_commit(dev: &Dev) {
+    if let Some(digest) = dev.through(2, &words("ring plan")).json["digest"].as_str() {
+        dev.through(2, &["ring", "commit", digest]);
     }
 }
 
