@@ -13,11 +13,11 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::{merge::Page, plan::Transfer, stall};
+use super::{merge::Page, plan::Transfer};
 use crate::{
     effect::outbox::Purpose,
     message::{
-        range::{PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
+        range::{PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_RECORDS},
         ring::StallCause,
     },
     model::key::successor,
@@ -237,7 +237,7 @@ impl Fetcher {
     /// Returns the next page, if this reply has it.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<Page> {
         let (_, page) = self.call.accept(cx, reply)?;
-        self.failure = page.as_ref().err().map(stall::cause_of);
+        self.failure = page.as_ref().err().map(stall_cause);
         let Ok(page) = page else {
             self.retry(cx, self.unfetched.clone());
             return None;
@@ -314,5 +314,17 @@ impl Fetcher {
         } else {
             (self.page_bytes / 2).max(largest.div_ceil(SHRINK_MAX))
         };
+    }
+}
+
+const fn stall_cause(refusal: &PageRefusal) -> StallCause {
+    match refusal {
+        PageRefusal::Busy => StallCause::SourceBusy,
+        PageRefusal::Unreadable(_) | PageRefusal::Gap => StallCause::SourceUnreadable,
+        PageRefusal::Incomplete
+        | PageRefusal::NotVoting
+        | PageRefusal::IndexBuilding
+        | PageRefusal::NoLog
+        | PageRefusal::LogTrimmed => StallCause::SourceNotReady,
     }
 }

@@ -6,23 +6,8 @@ use quorate_wire::Limit;
 use super::{plan::Reason, queue::TransferQueue};
 use crate::{
     cluster::Cluster,
-    message::{
-        range::PageRefusal,
-        ring::{Stall, StallCause},
-    },
+    message::ring::{Stall, StallCause},
 };
-
-pub(super) const fn cause_of(refusal: &PageRefusal) -> StallCause {
-    match refusal {
-        PageRefusal::Busy => StallCause::SourceBusy,
-        PageRefusal::Unreadable(_) | PageRefusal::Gap => StallCause::SourceUnreadable,
-        PageRefusal::Incomplete
-        | PageRefusal::NotVoting
-        | PageRefusal::IndexBuilding
-        | PageRefusal::NoLog
-        | PageRefusal::LogTrimmed => StallCause::SourceNotReady,
-    }
-}
 
 /// Returns the words that follow "waits for".
 pub(crate) fn describe(cluster: &Cluster, stall: Stall) -> String {
