@@ -616,11 +616,16 @@ impl Host {
         }
     }
 
-    /// The addresses of the other members.
-    pub(super) fn peer_addresses(&self) -> Vec<String> {
-        let members = self.inner().node.view().members().into_iter();
-        let others = members.filter(|member| member.name != self.name);
-        others.map(|member| member.address).collect()
+    /// The addresses of the other members. `None` if the node knows none, but may not be up to date.
+    pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
+        let inner = self.inner();
+        let view = inner.node.view();
+        let others = view
+            .members()
+            .into_iter()
+            .filter(|member| member.name != self.name);
+        let others: Vec<_> = others.map(|member| member.address).collect();
+        (!others.is_empty() || view.is_ready() && !view.is_rebuilding()).then_some(others)
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.

@@ -81,6 +81,16 @@ impl Salvage {
         rows.filter(|(_, values)| !values.is_empty())
     }
 
+    /// Reads the values of a key again that [`Self::rows`] has returned, but without any pieces.
+    pub fn reread(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
+        let key = engine_key(table, key);
+        let mut by_sequence = BTreeMap::<u64, Vec<Bytes>>::new();
+        for (sequence, value) in self.sources.iter().filter_map(|source| source.get(&key)) {
+            by_sequence.entry(sequence).or_default().push(value);
+        }
+        by_sequence.pop_last().unwrap_or_default().1
+    }
+
     /// Returns the files that were found to be partly or wholly unreadable so far, each with the reason.
     pub fn unreadable(&self) -> BTreeMap<String, String> {
         self.problems.all()
@@ -96,7 +106,10 @@ impl Salvage {
             }
             // The key of a piece includes its hash, so any copy is the right one.
             let key = engine_key(table, key);
-            Ok(self.sources.iter().find_map(|source| source.get(&key)))
+            Ok(self
+                .sources
+                .iter()
+                .find_map(|source| Some(source.get(&key)?.1)))
         };
         let Ok(record) = pieces::complete(key, head.clone(), get);
         record.unwrap_or(head)

@@ -25,6 +25,9 @@ pub enum Obstacle {
     /// The owners of ranges are changing.
     #[error("a ring change is in progress; `quorate ring abort` may end it")]
     RingChange,
+    /// The node owns no range, so no member can confirm that it has the node's data.
+    #[error("it has been removed from the ring, or has not joined it yet")]
+    NotInRing,
     /// Part of this bucket has no other replica.
     #[error("the bucket {0:?} has no other replica")]
     OnlyReplica(String),
@@ -72,6 +75,9 @@ pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, Welcome>) -> Resul
         return Err(Obstacle::RingChange);
     }
     let ring = &config.ring;
+    if ring.members().iter().all(|member| member.id != me) {
+        return Err(Obstacle::NotInRing);
+    }
     let catalogue =
         Catalogue::of_config(config, ring.replicas_limit()).map_err(|_| Obstacle::NoResponse)?;
     // A node with an older configuration may not know that it has been suspended.

@@ -31,7 +31,7 @@ pub(super) fn choose(
     let version = match &welcome {
         Some(welcome) => agreed_version(welcome),
         // A founder that has lost all its files cannot tell by itself that its cluster exists already.
-        None => joiner.ask_running_members(None, |_, welcome| agreed_version(welcome))?,
+        None => joiner.ask_running_members(None, drop, |_, welcome| agreed_version(welcome))?,
     };
     if ROCKSDB.is_open(version.unwrap_or(ClusterVersion::NEWEST)) {
         return Ok((EngineKind::RocksDb, welcome));

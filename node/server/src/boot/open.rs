@@ -67,10 +67,11 @@ pub(super) struct Booted {
 ///
 /// Calls `store_opened` as soon as the store is open. Until then a panic means damaged files, and the store
 /// catches it. From then on the store's threads run, also while the node waits to join.
+/// For `before_wait`, see [`store::open`].
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
-    stop: &CancellationToken,
+    before_wait: impl FnOnce() -> CancellationToken,
     store_opened: impl FnOnce(),
 ) -> Result<Booted, ServeError> {
     config.validate()?;
@@ -96,7 +97,7 @@ pub(super) fn boot(
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
     let (mut engine, opened, response) =
-        store::open(config, &joiner, &mut record, store_options, stop)?;
+        store::open(config, &joiner, &mut record, store_options, before_wait)?;
     let welcome = welcome.or(response);
     store_opened();
     log_store_recovery(&config.data_dir, &opened);

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 use quinn::Endpoint;
 use quorate_wire::CredentialId;
 use tokio::{
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::watch,
 };
 use tokio_util::sync::CancellationToken;
@@ -50,8 +50,9 @@ enum Unusable {
 
 impl Reload {
     /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
-    pub(super) async fn run(self, ended: CancellationToken) {
-        let Ok(mut hangup) = signal(SignalKind::hangup()) else {
+    /// `earlier` holds any SIGHUP that has arrived during startup.
+    pub(super) async fn run(self, earlier: Option<Signal>, ended: CancellationToken) {
+        let Ok(mut hangup) = earlier.map_or_else(|| signal(SignalKind::hangup()), Ok) else {
             tracing::warn!("cannot handle SIGHUP: certificates are loaded only at startup");
             return;
         };

@@ -21,7 +21,7 @@ use quorate_ring::NodeId;
 use quorate_wire::Hello;
 use tokio::{
     runtime::{Builder, Runtime},
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
     time::{Instant, sleep, sleep_until, timeout},
@@ -128,16 +128,30 @@ enum ProcessUse {
 fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     addresses::load(&config.data_dir);
-    let booted = open::boot(config, clock, &stop.gently, || {
+    let mut early_signals = None;
+    let before_wait = || {
+        if process == ProcessUse::Own {
+            early_signals = handle_signals_early(stop)
+                .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
+                .ok();
+        }
+        stop.gently.clone()
+    };
+    let booted = open::boot(config, clock, before_wait, || {
         if process == ProcessUse::Own {
             telemetry::abort_on_panic();
         }
-    })
-    .map_err(ServeError::diagnose)?;
+    });
+    if early_signals.is_some() && stop.gently.is_cancelled() {
+        tracing::info!("stopped during startup");
+        return Ok(ExitReason::Graceful);
+    }
+    let booted = booted.map_err(ServeError::diagnose)?;
+    let (_signal_runtime, hangup) = early_signals.unzip();
     let sockets = Sockets::bind(config)?;
     let runtime = build_runtime(config.threads()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(
-        config, booted, sockets, clock, stop, process,
+        config, booted, sockets, clock, stop, process, hangup,
     )));
     // Shutting down the runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
@@ -248,6 +262,7 @@ async fn run_node(
     clock: Clock,
     stop: &Stop,
     process: ProcessUse,
+    hangup: Option<Signal>,
 ) -> Result<ExitReason, ServeError> {
     let server = build_server(config, booted, sockets, clock)?;
     let host = server.host.clone();
@@ -268,7 +283,7 @@ async fn run_node(
                 endpoint: endpoint.clone(),
                 public_tls: server.public_tls.clone(),
             };
-            tasks.spawn(reload.run(ended.clone()));
+            tasks.spawn(reload.run(hangup, ended.clone()));
         }
     }
     let saving = addresses::keep_saved(config.data_dir.clone());
@@ -619,8 +634,7 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
             host.set_host_status(host.check_disk());
-            let others = host.peer_addresses();
-            if !others.is_empty() {
+            if let Some(others) = host.peer_addresses() {
                 record.save(&others);
             }
             record
@@ -633,6 +647,18 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
             .run_until_cancelled(clock.tick(HOST_STATUS_EVERY))
             .await;
     }
+}
+
+/// Handles stop signals before the node's runtime exists, and defers SIGHUP to the returned stream. Handlers
+/// cannot be uninstalled, so the returned runtime must live on, or signals would be lost.
+fn handle_signals_early(stop: &Stop) -> std::io::Result<(Runtime, Signal)> {
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_io()
+        .build()?;
+    let hangup = runtime.block_on(async { signal(SignalKind::hangup()) })?;
+    runtime.spawn(handle_stop_signals(stop.clone()));
+    Ok((runtime, hangup))
 }
 
 /// The first signal stops the node gracefully, the second at once.

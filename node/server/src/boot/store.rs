@@ -3,7 +3,7 @@
 //! The process waits instead of exiting, so that it recovers without a supervisor when its peers start later.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{self, Path},
     thread,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_core::cluster::{
-    pending::Welcome,
+    pending::{Welcome, records_from_bytes},
     unopenable::{Obstacle, check_rebuild},
 };
 use quorate_ring::ClusterConfig;
@@ -30,12 +30,14 @@ const ABANDON_FILE: &str = "engine/ABANDON";
 const ASK_EVERY: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
+///
+/// Calls `before_wait` if it has to wait. The returned token ends the wait.
 pub(super) fn open(
     config: &NodeConfig,
     joiner: &Joiner,
     record: &mut MembershipFile,
     mut options: DiskOptions,
-    stop: &CancellationToken,
+    before_wait: impl FnOnce() -> CancellationToken,
 ) -> Result<(DiskEngine, Opened, Option<Welcome>), ServeError> {
     let dir = &config.data_dir;
     let mut opened = DiskEngine::open(dir, options);
@@ -44,7 +46,7 @@ pub(super) fn open(
     if let Err(OpenError::Corrupt { reason, .. }) = &opened {
         let joiner = bootstrap::with_recorded_members(config, joiner, record);
         is_alone = joiner.seed_addresses.is_empty();
-        welcome = wait_for_permission(dir, reason, joiner, stop)?;
+        welcome = wait_for_permission(dir, reason, joiner, &before_wait())?;
         options.may_set_aside = true;
         opened = DiskEngine::open(dir, options);
     }
@@ -71,7 +73,11 @@ fn wait_for_permission(
     );
     while !stop.is_cancelled() {
         let mut responses = BTreeMap::new();
-        joiner.ask_running_members(Some(&message), |from, welcome| {
+        let mut rejections = BTreeSet::new();
+        let rejected = |rejection| {
+            rejections.insert(rejection);
+        };
+        joiner.ask_running_members(Some(&message), rejected, |from, welcome| {
             responses.insert(from, welcome.clone());
             None::<()>
         })?;
@@ -90,12 +96,23 @@ fn wait_for_permission(
             return Ok(welcome);
         }
         // The membership file may be missing or outdated.
-        for member in config.iter().flat_map(|config| config.ring.members()) {
-            if member.id != joiner.me.id && !joiner.seed_addresses.contains(&member.address) {
-                joiner.seed_addresses.push(member.address.clone());
+        let in_ring = config.iter().flat_map(|config| config.ring.members());
+        let in_ring = in_ring.map(|member| (&member.name, &member.address));
+        let records = welcome.and_then(|welcome| records_from_bytes(&welcome.members));
+        let recorded = records
+            .iter()
+            .flatten()
+            .filter(|record| !record.gone && !record.left);
+        for (name, address) in in_ring.chain(recorded.map(|record| (&record.name, &record.address)))
+        {
+            if *name != joiner.me.name && !joiner.seed_addresses.contains(address) {
+                joiner.seed_addresses.push(address.clone());
             }
         }
-        let advice = advice(dir, reason, &joiner, &obstacle);
+        let mut advice = advice(dir, reason, &joiner, &obstacle);
+        for rejection in &rejections {
+            advice.extend([". Its request was rejected at ", rejection]);
+        }
         if advice != message {
             tracing::error!("{advice}");
             message = advice;

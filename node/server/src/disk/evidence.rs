@@ -1,7 +1,10 @@
 //! Finds the evidence of corruption in a data directory. It outlasts restarts and rebuilds, until an operator
 //! deletes it.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{self, Path, PathBuf},
+};
 
 use quorate_wire::{ConditionKind, NodeCondition};
 
@@ -18,13 +21,17 @@ const NAMES_SHOWN: usize = 4;
 pub(crate) struct Evidence {
     /// The number of corrupt records, files and stores.
     pub(crate) findings: u64,
+    dir: PathBuf,
     names: Vec<String>,
     bytes: u64,
 }
 
 impl Evidence {
     pub(crate) fn read(dir: &Path) -> Self {
-        let mut evidence = Self::default();
+        let mut evidence = Self {
+            dir: path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
+            ..Self::default()
+        };
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name == RECORDS_FILE {
@@ -54,17 +61,19 @@ impl Evidence {
                 "The rebuild needs that space: move them to another disk, or delete them and lose any \
                  records that no other replica has"
             }
-            (true, false) => {
-                "Check the disk, look for missing records with quorate salvage PATH after the rebuild, and \
-                 then delete them to clear this warning"
-            }
+            (true, false) => &format!(
+                "Check the disk, look for missing records with `quorate salvage {}` after the rebuild, and \
+                 then delete them to clear this warning",
+                self.dir.join(&self.names[0]).display()
+            ),
             (false, _) => {
                 "Check the disk, run quorate verify, and then delete them to clear this warning"
             }
         };
         let message = format!(
-            "{name} has found corrupt data, and keeps these files in its data directory: {names} ({}). \
+            "{name} has found corrupt data, and keeps these files in {}: {names} ({}). \
              {advice}",
+            self.dir.display(),
             size(self.bytes)
         );
         Some(NodeCondition::warning(

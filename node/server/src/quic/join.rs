@@ -133,24 +133,31 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 impl Joiner {
     /// Asks all members once, and returns the first thing that `find` finds in a response. Blocks for
-    /// at most [`PROBE_MAX`]. For `unopenable`, see [`JoinStatus`].
+    /// at most [`PROBE_MAX`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
+    /// each rejection.
     pub(crate) fn ask_running_members<T>(
         &self,
         unopenable: Option<&str>,
+        mut rejected: impl FnMut(String),
         mut find: impl FnMut(NodeId, &Welcome) -> Option<T>,
     ) -> Result<Option<T>, ServeError> {
         let ask = async |address: &String| {
             let response = self
                 .request_join(&self.credentials, address, unopenable)
                 .await;
-            response.ok()
+            response.map_err(|error| (address.clone(), error))
         };
         let members = self.seed_addresses.iter();
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(runtime.map_err(ServeError::Start)?.block_on(async {
             let asked: FuturesUnordered<_> = members.map(ask).collect();
             let mut found = asked.filter_map(|response| {
-                std::future::ready(response.and_then(|(from, welcome)| {
+                if let Err((address, error)) = &response
+                    && error.is_final(false)
+                {
+                    rejected(format!("{address}: {error}"));
+                }
+                std::future::ready(response.ok().and_then(|(from, welcome)| {
                     find(NodeId::of_name(&from.principal.name), &welcome)
                 }))
             });

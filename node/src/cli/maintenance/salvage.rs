@@ -23,7 +23,7 @@ use quorate_server::view::{
     text::{rfc3339, show_value, size},
 };
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
+    BucketInfo, CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
     QuarantineReason, QuarantineRow, Version,
 };
 use serde::Serialize;
@@ -53,8 +53,7 @@ pub(crate) struct SalvageArgs {
     /// The store is never changed, and its records may be outdated.
     #[arg(value_name = "NODE|PATH")]
     node: String,
-    /// Select only the records of one key in this bucket.
-    #[arg(requires = "key")]
+    /// Select only the records of this bucket. With a NODE, a key is required too.
     bucket: Option<String>,
     /// The key. In a sorted bucket, it selects all its items.
     key: Option<OsString>,
@@ -69,8 +68,8 @@ pub(crate) struct SalvageArgs {
     /// Delete the quarantined records permanently.
     #[arg(long)]
     discard: bool,
-    /// Apply --restore or --discard to all quarantined records.
-    #[arg(long, conflicts_with = "bucket")]
+    /// Apply --restore or --discard to all quarantined records, or to all those of BUCKET.
+    #[arg(long, conflicts_with = "key")]
     all: bool,
     /// Maximum number of records shown.
     #[arg(long, default_value_t = 20, value_name = "COUNT")]
@@ -86,6 +85,8 @@ enum VersionFate {
     Replaced,
     /// No replica knows the version.
     Missing,
+    /// Like `Missing`, but a replica that may know of a deletion has not responded.
+    Unconfirmed,
     /// The replicas have another state of the document. Each field may be replaced, or missing.
     Differs,
 }
@@ -95,7 +96,7 @@ impl VersionFate {
         match self {
             Self::Held => "held",
             Self::Replaced => "replaced",
-            Self::Missing => "missing",
+            Self::Missing | Self::Unconfirmed => "missing",
             Self::Differs => "differs",
         }
     }
@@ -218,6 +219,9 @@ impl SalvageArgs {
 
     async fn open(&self, client: &Client) -> Result<Pages, Failure> {
         if !is_path(&self.node) {
+            if self.bucket.is_some() && self.key.is_none() {
+                return Err(Failure::usage("with a NODE, a BUCKET needs a KEY"));
+            }
             return Ok(Pages::Node(None));
         }
         if self.discard {
@@ -225,9 +229,15 @@ impl SalvageArgs {
                 "salvage never changes a directory; delete it to discard its records",
             ));
         }
+        let mut existing = client.admin().buckets().await?;
+        // The list omits the ids.
+        for info in &mut existing {
+            info.id = client.admin().bucket(&info.name).await?.id;
+        }
         let selection = Selection {
             bucket: self.bucket.clone(),
-            existing: client.admin().buckets().await?,
+            cluster_id: client.admin().status().await?.cluster_id,
+            existing,
             is_restoring: self.restore,
         };
         DirectoryReader::start(self.node.as_ref(), selection).map(Pages::Directory)
@@ -329,6 +339,7 @@ impl SalvageArgs {
             let rows: Vec<_> = rows.iter().filter(|row| self.is_meant(row, key)).collect();
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
+            // A directory returns each key once.
             for rows in rows.chunks(if is_path(&self.node) { PAGE_ROWS } else { 1 }) {
                 let handled = rows.iter().map(|row| async move {
                     let mut done = SalvageResult::default();
@@ -394,7 +405,16 @@ impl SalvageArgs {
                     done.replaced += 1;
                     over = false;
                 }
-                VersionFate::Replaced | VersionFate::Differs | VersionFate::Missing => {
+                VersionFate::Unconfirmed if self.all => {
+                    let why = "a replica that may know of its deletion has not responded; repeat the \
+                               command when all replicas are up, or specify the key";
+                    done.refuse(row, &ErrorBody::new(ErrorCode::Unavailable, why));
+                    over = false;
+                }
+                VersionFate::Replaced
+                | VersionFate::Differs
+                | VersionFate::Missing
+                | VersionFate::Unconfirmed => {
                     let written = put(client, row, version, value, *ttl).await;
                     match written {
                         Ok(()) => done.restored += 1,
@@ -506,7 +526,7 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
         .explain_item(bucket(row), &row.key, &row.sort)
         .await;
     let explained = match explained.map_err(Failure::from) {
-        // The records of a directory may come from another cluster.
+        // The records of a directory may belong to a bucket that no longer exists.
         Err(failure) if failure.code == ErrorCode::UnknownBucket => {
             return Ok(vec![VersionFate::Missing; row.versions.len()]);
         }
@@ -542,6 +562,11 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
         });
         if covered || is_strong || is_recounted {
             VersionFate::Replaced
+        } else if replicas
+            .iter()
+            .any(|replica| replica.state == CopyState::Silent)
+        {
+            VersionFate::Unconfirmed
         } else {
             VersionFate::Missing
         }

@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::Client;
 use quorate_server::view::text::size;
-use quorate_wire::{ErrorCode, ScrubStatus};
+use quorate_wire::{ConditionKind, ErrorCode, ScrubStatus};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -23,6 +23,7 @@ use crate::cli::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_STORES_EVERY: Duration = Duration::from_secs(2);
 const WAIT_SCRUB: Duration = Duration::from_hours(24);
 
 /// Let every node check all its stored records, and repair damaged ones.
@@ -95,8 +96,13 @@ impl ScrubArgs {
             });
         }
         let mut told = WaitNotes::default();
+        let mut checked = Instant::now();
         loop {
             let open = open(&rows, &goals);
+            if open.is_empty() || checked.elapsed() >= CHECK_STORES_EVERY {
+                check_stores(client).await?;
+                checked = Instant::now();
+            }
             if open.is_empty() {
                 return out.answer(scrubs_json(&rows, &goals), || scrub_lines(&rows));
             }
@@ -125,6 +131,16 @@ impl ScrubArgs {
                 record_goals(&mut goals, &rows);
             }
         }
+    }
+}
+
+/// Fails if a node of release 0.4.0 runs with a corrupt store, on which a scrub never ends.
+async fn check_stores(client: &Client) -> Result<(), Failure> {
+    let status = client.admin().status().await?;
+    let mut conditions = status.nodes.into_iter().flat_map(|node| node.conditions);
+    match conditions.find(|found| found.kind == ConditionKind::CorruptStore) {
+        Some(found) => Err(Failure::new(ErrorCode::Unavailable, found.message)),
+        None => Ok(()),
     }
 }
 

@@ -30,7 +30,7 @@ const OPEN_FILES_MAX: i32 = 256;
 pub(crate) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn Source>>> {
     let options = options(engine, problems)?;
     // Only the MANIFEST can tell that an SSTable is missing.
-    let original = link_all(&files(engine, &["sst", ""])?)?;
+    let original = link_all(engine, &files(engine, &["sst", ""])?)?;
     if let Err(error) = DB::open_for_read_only(&options, original.path(), false) {
         let named = error.as_ref().split([' ', ':', ',']).map(Path::new);
         let tables = named.filter(|path| path.extension() == Some("sst".as_ref()));
@@ -42,7 +42,7 @@ pub(crate) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
         }
     }
 
-    let links = link_all(&files(engine, &["sst", "log"])?)?;
+    let links = link_all(engine, &files(engine, &["sst", "log"])?)?;
     DB::repair(&options, links.path()).map_err(io::Error::other)?;
     let rejected = files(&links.path().join("lost"), &["sst"])?;
     let open = |links: TempDir, origin: &Path| -> io::Result<Box<dyn Source>> {
@@ -56,7 +56,7 @@ pub(crate) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
     };
     let mut sources = vec![open(links, engine)?];
     for file in rejected.iter().map(|link| engine.join(name(link))) {
-        match link_as_database(&file).and_then(|links| open(links, &file)) {
+        match link_as_database(engine, &file).and_then(|links| open(links, &file)) {
             Ok(source) => {
                 problems.add(
                     &file,
@@ -97,12 +97,14 @@ fn name(path: &Path) -> &OsStr {
 }
 
 /// Creates a temporary directory that only its owner can read, because it will hold the contents of the logs.
-fn link_all(files: &[PathBuf]) -> io::Result<TempDir> {
+fn link_all(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir> {
     let private = fs::Permissions::from_mode(0o700);
-    let links = tempfile::Builder::new()
-        .prefix("quorate-salvage")
-        .permissions(private)
-        .tempdir()?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("quorate-salvage").permissions(private);
+    // In the container image, only the data volume is writable.
+    let links = builder
+        .tempdir()
+        .or_else(|error| builder.tempdir_in(engine.parent().ok_or(error)?))?;
     for file in files {
         symlink(file, links.path().join(name(file)))?;
     }
@@ -110,8 +112,8 @@ fn link_all(files: &[PathBuf]) -> io::Result<TempDir> {
 }
 
 /// Creates a database that consists of one SSTable. RocksDB's C API has no reader for single files.
-fn link_as_database(file: &Path) -> io::Result<TempDir> {
-    let (links, number) = (link_all(&[])?, 2);
+fn link_as_database(engine: &Path, file: &Path) -> io::Result<TempDir> {
+    let (links, number) = (link_all(engine, &[])?, 2);
     symlink(file, links.path().join(format!("{number:06}.sst")))?;
     manifest::create_for_table(links.path(), number, file.metadata()?.len())?;
     Ok(links)
@@ -142,12 +144,12 @@ impl Source for Linked {
         }))
     }
 
-    fn get(&self, key: &[u8]) -> Option<Bytes> {
+    fn get(&self, key: &[u8]) -> Option<(u64, Bytes)> {
         if let Ok(Some(value)) = self.db.get(key) {
-            return Some(value);
+            return Some((0, value));
         }
         // A point read relies on the filters, and on an order of the files that `RepairDB` has only guessed.
         let mut entries = self.db.range(key.to_vec()..successor(key).into(), false);
-        Some(entries.next()?.ok()?.1)
+        Some((0, entries.next()?.ok()?.1))
     }
 }

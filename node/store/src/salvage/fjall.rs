@@ -41,8 +41,13 @@ pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
                 true,
             )
         };
+        // The leading entries that the index can reach need not be kept in memory.
+        let mut indexed = 0;
         if let Ok(Ok(table)) = catch_unwind(AssertUnwindSafe(recover)) {
-            let is_intact = table.iter().all(|entry| entry.is_ok());
+            let is_intact = table.iter().all(|entry| {
+                indexed += usize::from(entry.is_ok());
+                entry.is_ok()
+            });
             sources.push(Box::new(TableFile(table, problems.clone())));
             if is_intact {
                 continue;
@@ -59,6 +64,7 @@ pub(super) fn open(engine: &Path, problems: &Problems) -> io::Result<Vec<Box<dyn
                 .into_iter()
                 .flatten()
                 .map_while(Result::ok)
+                .skip(indexed)
                 .map(to_entry),
         );
     }
@@ -98,7 +104,7 @@ impl Source for TableFile {
         }))
     }
 
-    fn get(&self, key: &[u8]) -> Option<Bytes> {
+    fn get(&self, key: &[u8]) -> Option<(u64, Bytes)> {
         if !self.0.metadata.key_range.contains_key(key) {
             return None;
         }
@@ -106,7 +112,7 @@ impl Source for TableFile {
         let entries = self.0.range(Slice::new(key)..=Slice::new(key));
         entries
             .map_while(Result::ok)
-            .find_map(|entry| to_entry(entry).value)
+            .find_map(|entry| Some((entry.key.seqno, to_entry(entry).value?)))
     }
 }
 
@@ -137,8 +143,9 @@ impl Source for Loaded {
         )
     }
 
-    fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.0.get(key)?.value.clone()
+    fn get(&self, key: &[u8]) -> Option<(u64, Bytes)> {
+        let entry = self.0.get(key)?;
+        Some((entry.sequence, entry.value.clone()?))
     }
 }
 

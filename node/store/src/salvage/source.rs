@@ -24,7 +24,8 @@ pub(crate) trait Source {
     /// Returns the readable entries from the start of a table on, by key and then newest first.
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = Entry> + '_>;
 
-    fn get(&self, key: &[u8]) -> Option<Bytes>;
+    /// Returns the sequence number and the newest value of a key. May ignore a later deletion.
+    fn get(&self, key: &[u8]) -> Option<(u64, Bytes)>;
 }
 
 /// The first error of each file. Clones share the list.

@@ -200,10 +200,18 @@ fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
         let create = first.json["missing_buckets"][mode].as_str().unwrap();
         dev.ok(&words(create)[1..]);
     }
+    let unnamed = dev.run(&words(RESTORE));
+    assert_eq!(unnamed.exit, 1);
+    assert_eq!(unnamed.json["restored"], 0);
+    assert_eq!(unnamed.json["skipped_buckets"]["siblings"], 2);
+    assert_eq!(dev.run(&words("salvage quorate-dev/node1/data")).exit, 2);
+    let store = dev.path("node1/data/engine.refused-1");
+    let foreign = Dev::with_engine(1, engine).run(&["salvage", store.to_str().unwrap()]);
+    assert_eq!(foreign.exit, 2);
     // The second run must neither add siblings nor count twice.
     for _ in 0..2 {
-        dev.ok(&words(RESTORE));
         for mode in modes {
+            dev.ok(&words(&format!("{RESTORE} {mode}")));
             assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value(mode)]);
             assert_eq!(dev.run(&["get", mode, "deleted"]).exit, 3);
         }

@@ -1,10 +1,11 @@
 //! Reads the records of a store that cannot be opened, as if they were in a node's quarantine.
 //!
-//! Buckets are matched by name, so the records can also be restored into a new cluster.
+//! Buckets are matched by id. A bucket that only has the same name may have been emptied or swapped on
+//! purpose, so the operator must name it.
 
 use std::{
     collections::BTreeMap,
-    io, mem,
+    io, iter, mem,
     path::{Path, PathBuf},
     sync::Arc,
     time::UNIX_EPOCH,
@@ -18,12 +19,13 @@ use quorate_core::{
     serve::describe_versions,
     storage::{
         BucketId, RecordKey, Table, format,
+        identity::{Identity, META_IDENTITY_KEY},
         quarantine::{self, Quarantined},
     },
 };
 use quorate_ring::ClusterConfig;
 use quorate_store::salvage::Salvage;
-use quorate_wire::{BucketInfo, ErrorCode, QuarantineReason, QuarantineRow};
+use quorate_wire::{BucketInfo, ErrorCode, Mode, QuarantineReason, QuarantineRow};
 use serde::Serialize;
 use tokio::{
     sync::mpsc,
@@ -45,6 +47,7 @@ const WARNING: &str = "these records may be outdated or may have been deleted si
 pub(super) struct Selection {
     /// The only bucket to read.
     pub(super) bucket: Option<String>,
+    pub(super) cluster_id: String,
     /// The buckets of the cluster.
     pub(super) existing: Vec<BucketInfo>,
     /// Whether to omit the records for which the cluster has no suitable bucket.
@@ -52,18 +55,24 @@ pub(super) struct Selection {
 }
 
 /// What could not be salvaged.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct Report {
     warning: &'static str,
     /// The reason for each file.
     unreadable: BTreeMap<String, String>,
     /// The command that creates each bucket that the cluster lacks, or has in another mode.
     missing_buckets: BTreeMap<String, String>,
+    /// The buckets that match only by name, and that the operator has not named.
+    unconfirmed_buckets: Vec<String>,
+    /// The number of omitted records of each bucket.
+    skipped_buckets: BTreeMap<String, u64>,
 }
 
 impl Report {
     pub(super) fn is_complete(&self) -> bool {
-        self.unreadable.is_empty() && self.missing_buckets.is_empty()
+        self.unreadable.is_empty()
+            && self.missing_buckets.is_empty()
+            && self.unconfirmed_buckets.is_empty()
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
@@ -71,9 +80,24 @@ impl Report {
             .unreadable
             .iter()
             .map(|(file, why)| format!("unreadable: {file}: {why}"));
-        files.chain(self.missing_buckets.iter().map(|(name, create)| {
-            format!("the records of {name} cannot be restored without a matching bucket: {create}")
-        }))
+        let skipped = self
+            .skipped_buckets
+            .iter()
+            .map(|(name, count)| format!("skipped {count} records of {name}"));
+        let unconfirmed = self.unconfirmed_buckets.iter().map(|name| {
+            format!(
+                "the bucket {name} matches only by name, and may have been recreated or swapped. To restore \
+                 the old records into it, run `quorate salvage PATH {name} --restore --all`"
+            )
+        });
+        files
+            .chain(skipped)
+            .chain(unconfirmed)
+            .chain(self.missing_buckets.iter().map(|(name, create)| {
+                format!(
+                    "the records of {name} cannot be restored without a matching bucket: {create}"
+                )
+            }))
     }
 }
 
@@ -81,15 +105,34 @@ impl Report {
 pub(super) struct DirectoryReader {
     path: PathBuf,
     pages: mpsc::Receiver<Vec<QuarantineRow>>,
-    thread: JoinHandle<io::Result<Report>>,
+    thread: JoinHandle<io::Result<Result<Report, Failure>>>,
     progress: ProgressTask,
 }
 
 impl DirectoryReader {
-    /// Starts reading an engine's directory, or the current store of a data directory.
+    /// Starts reading an engine's directory, or the only store of a data directory.
     pub(super) fn start(path: &Path, selection: Selection) -> Result<Self, Failure> {
-        path.read_dir()
+        let entries = path
+            .read_dir()
             .map_err(|error| Failure::usage(cannot_read(path, &error)))?;
+        let mut set_aside: Vec<_> = entries
+            .flatten()
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .to_string_lossy()
+                    .starts_with("engine.refused-")
+            })
+            .map(|entry| entry.path().display().to_string())
+            .collect();
+        if !set_aside.is_empty() {
+            set_aside.sort();
+            return Err(Failure::usage(format!(
+                "{} contains stores that were set aside; nothing was read. Name one of them: {}",
+                path.display(),
+                set_aside.join(", ")
+            )));
+        }
         let path = if path.join("engine").is_dir() {
             path.join("engine")
         } else {
@@ -110,10 +153,16 @@ impl DirectoryReader {
             pages,
             progress: ProgressTask::start(tally.clone(), "records", || None),
             thread: spawn_blocking(move || {
-                read(&path, &selection, |page| {
+                let store = Salvage::open(&path)?;
+                let is_identified = match selection.check_cluster(&store) {
+                    Ok(is_identified) => is_identified,
+                    Err(failure) => return Ok(Err(failure)),
+                };
+                read(&path, &store, &selection, is_identified, |page| {
                     tally.done(page.len() as u64);
                     sender.blocking_send(page).map_err(io::Error::other)
                 })
+                .map(Ok)
             }),
         })
     }
@@ -127,7 +176,8 @@ impl DirectoryReader {
         drop(self.pages);
         self.progress.end().await;
         let report = self.thread.await.map_err(io::Error::other).flatten();
-        report.map_err(|error| Failure::new(ErrorCode::Internal, cannot_read(&self.path, &error)))
+        report
+            .map_err(|error| Failure::new(ErrorCode::Internal, cannot_read(&self.path, &error)))?
     }
 }
 
@@ -141,39 +191,85 @@ fn cannot_read(path: &Path, error: &io::Error) -> String {
 
 fn read(
     path: &Path,
+    store: &Salvage,
     selection: &Selection,
+    is_identified: bool,
     send: impl Fn(Vec<QuarantineRow>) -> io::Result<()>,
 ) -> io::Result<Report> {
-    let store = Salvage::open(path)?;
-    let catalogue = catalogue(&store).unwrap_or_else(|| Catalogue::founding(1));
+    let catalogue = catalogue(store).unwrap_or_else(|| Catalogue::founding(1));
     let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH);
     let since_ms = modified.unwrap_or_default().as_secs() * 1_000;
     let mut buckets = BTreeMap::new();
-    let mut missing_buckets = BTreeMap::new();
-    // The node's own records come first, because some modes restore only the first value of a key.
-    for table in [Table::Objects, Table::Hints, Table::Meta] {
-        let mut page = Vec::new();
-        for (store_key, values) in store.rows(table) {
-            let Some((key, copies)) = parse(table, &store_key, values) else {
-                continue;
-            };
-            let select = || selection.target(&catalogue, key.bucket, &mut missing_buckets);
-            if let Some(bucket) = buckets.entry(key.bucket).or_insert_with(select) {
-                page.push(describe(bucket, &key, &copies, since_ms));
+    let mut report = Report {
+        warning: WARNING,
+        ..Report::default()
+    };
+    let mut page = Vec::new();
+    for (key, own, others) in records(store) {
+        let select = || selection.target(&catalogue, key.bucket, is_identified, &mut report);
+        match buckets.entry(key.bucket).or_insert_with(select) {
+            Target::Bucket(name, mode) => {
+                // Version vectors do not order the copies of a strong key, and the node's own is the newest.
+                let is_final = *mode == Some(Mode::Strong) && !own.is_empty();
+                let copies = if is_final {
+                    own
+                } else {
+                    [own, others].concat()
+                };
+                page.push(describe(name, &key, &copies, since_ms));
             }
-            if page.len() == PAGE_ROWS
-                || page.iter().map(|row| row.bytes).sum::<u64>() >= PAGE_BYTES
-            {
-                send(mem::take(&mut page))?;
+            Target::Skipped(name) => *report.skipped_buckets.entry(name.clone()).or_default() += 1,
+            Target::Unselected => {}
+        }
+        if page.len() == PAGE_ROWS || page.iter().map(|row| row.bytes).sum::<u64>() >= PAGE_BYTES {
+            send(mem::take(&mut page))?;
+        }
+    }
+    send(page)?;
+    report.unreadable = store.unreadable();
+    Ok(report)
+}
+
+/// Returns each key once, with the node's own copies, and with those in its hints and its quarantine.
+fn records(store: &Salvage) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<Bytes>)> {
+    // Only their locations are kept, because the values may not fit in memory.
+    let mut locations = BTreeMap::<Bytes, Vec<(Table, Bytes)>>::new();
+    for table in [Table::Hints, Table::Meta] {
+        for (store_key, _) in store.rows(table) {
+            let key = if table == Table::Hints {
+                RecordKey::parse_hint(&store_key).map(|(_, key)| key)
+            } else {
+                Quarantined::parse(&store_key).map(|quarantined| quarantined.key)
+            };
+            if let Some(key) = key {
+                locations
+                    .entry(key.store_key())
+                    .or_default()
+                    .push((table, store_key));
             }
         }
-        send(page)?;
     }
-    Ok(Report {
-        warning: WARNING,
-        unreadable: store.unreadable(),
-        missing_buckets,
-    })
+    let mut objects = store.rows(Table::Objects).fuse();
+    let rows = iter::from_fn(move || {
+        let (key, own) = objects
+            .next()
+            .or_else(|| Some((locations.keys().next()?.clone(), Vec::new())))?;
+        let mut others = Vec::new();
+        for (table, store_key) in locations.remove(&key).unwrap_or_default() {
+            let values = store.reread(table, &store_key);
+            if table == Table::Hints {
+                others.extend(values);
+            } else {
+                others.extend(
+                    values
+                        .iter()
+                        .filter_map(|value| Some(quarantine::unwrap(value)?.1)),
+                );
+            }
+        }
+        Some((key, own, others))
+    });
+    rows.filter_map(|(key, own, others)| Some((RecordKey::parse(&key)?, own, others)))
 }
 
 /// Returns the buckets in the newest readable configuration of the store.
@@ -188,55 +284,95 @@ fn catalogue(store: &Salvage) -> Option<Catalogue> {
     Catalogue::of_config(&config, config.ring.replicas_limit()).ok()
 }
 
+/// Where the records of a stored bucket go.
+enum Target {
+    Bucket(String, Option<Mode>),
+    /// They are only counted, under this description.
+    Skipped(String),
+    Unselected,
+}
+
 impl Selection {
-    /// Returns the name of a bucket, unless its records are to be skipped. Notes it if it is `missing`.
+    /// Rejects a store of another cluster. Returns false if the store has lost its identity.
+    fn check_cluster(&self, store: &Salvage) -> Result<bool, Failure> {
+        let row = store
+            .rows(Table::Meta)
+            .find(|(key, _)| key == META_IDENTITY_KEY);
+        let identity = row
+            .and_then(|(_, values)| values.iter().find_map(|bytes| Identity::stored(bytes).ok()));
+        match identity.map(|identity| format!("{:032x}", identity.cluster)) {
+            Some(found) if found != self.cluster_id => Err(Failure::usage(format!(
+                "the store belongs to cluster {found}, not to {}; nothing was restored. Connect to a \
+                 cluster that has the original certificates",
+                self.cluster_id
+            ))),
+            found => Ok(found.is_some()),
+        }
+    }
+
+    /// Matches a stored bucket with one of the cluster, and reports it if there is no certain match.
     fn target(
         &self,
         catalogue: &Catalogue,
         id: BucketId,
-        missing: &mut BTreeMap<String, String>,
-    ) -> Option<String> {
-        let name = catalogue
-            .name(id)
-            .map_or_else(|| format!("unknown-{:x}", id.0), str::to_owned);
-        let is_swapped_out = name.contains('@');
-        if catalogue.is_dropped(id)
-            || is_swapped_out
-            || self.bucket.as_ref().is_some_and(|only| *only != name)
-        {
-            return None;
+        is_identified: bool,
+        report: &mut Report,
+    ) -> Target {
+        // The default bucket has the same id in every cluster.
+        let is_unique = is_identified || Catalogue::founding(1).name(id).is_none();
+        let same = self
+            .existing
+            .iter()
+            .find(|info| is_unique && info.id == Some(id.0));
+        let name = same.map(|info| info.name.as_str()).or(catalogue.name(id));
+        let name = name.map_or_else(|| format!("unknown-{:x}", id.0), str::to_owned);
+        if self.bucket.as_ref().is_some_and(|only| *only != name) {
+            return Target::Unselected;
+        } else if let Some(info) = same {
+            return Target::Bucket(name, Some(info.mode));
+        } else if catalogue.is_dropped(id) {
+            return Target::Skipped(format!("{name} (dropped)"));
+        } else if name.contains('@') {
+            return Target::Skipped(format!("{name} (staged or swapped out)"));
         }
-        let mode = catalogue.find(&name).ok().map(|bucket| bucket.info.mode);
+        let stored = catalogue.find(&name).ok().map(|bucket| bucket.info);
+        let mode = stored.as_ref().map(|info| info.mode);
         let is_sorted = id.0 & BucketId::SORTED != 0;
-        let exists = self.existing.iter().any(|info| {
+        let namesake = self.existing.iter().find(|info| {
             info.name == name
                 && info.sorted == is_sorted
                 && mode.is_none_or(|mode| mode == info.mode)
         });
-        if !exists {
-            let mode = mode.map_or("MODE", quorate_wire::Mode::as_str);
-            let sorted = if is_sorted { " --sorted" } else { "" };
-            missing.insert(
-                name.clone(),
-                format!("quorate bucket create {name} --mode {mode}{sorted}"),
-            );
+        match namesake {
+            Some(info) if self.bucket.is_some() => return Target::Bucket(name, Some(info.mode)),
+            Some(_) => report.unconfirmed_buckets.push(name.clone()),
+            None => {
+                let options = stored
+                    .as_deref()
+                    .map_or_else(|| "--mode MODE".to_owned(), create_options);
+                let sorted = if is_sorted { " --sorted" } else { "" };
+                let command = format!("quorate bucket create {name} {options}{sorted}");
+                report.missing_buckets.insert(name.clone(), command);
+            }
         }
-        (exists || !self.is_restoring).then_some(name)
+        if self.is_restoring {
+            Target::Skipped(name)
+        } else {
+            Target::Bucket(name, mode)
+        }
     }
 }
 
-/// Returns the key and the copies of the record, hint or quarantined record in a row, if it holds any.
-fn parse(table: Table, store_key: &Bytes, values: Vec<Bytes>) -> Option<(RecordKey, Vec<Bytes>)> {
-    if table == Table::Objects {
-        Some((RecordKey::parse(store_key)?, values))
-    } else if table == Table::Hints {
-        Some((RecordKey::parse_hint(store_key)?.1, values))
-    } else {
-        let records = values
-            .iter()
-            .filter_map(|value| Some(quarantine::unwrap(value)?.1));
-        Some((Quarantined::parse(store_key)?.key, records.collect()))
-    }
+fn create_options(info: &BucketInfo) -> String {
+    let replicas = match &info.placed {
+        Some(placed) if !placed.rule.name.is_empty() => format!("--placement {}", placed.rule.name),
+        _ => format!("--n {}", info.n),
+    };
+    format!(
+        "--mode {} {replicas} --value-bytes-max {}",
+        info.mode.as_str(),
+        info.value_bytes_max
+    )
 }
 
 fn describe(
