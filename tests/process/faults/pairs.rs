@@ -50,7 +50,7 @@ macro_rules! table {
     };
     (@test fjall fjall $test:item) => { #[test] $test };
     (@test rocksdb rocksdb $test:item) => { #[test] $test };
-    (@test $engine:tt $sample:tt $test:item) => { #[test] #[ignore = "not in the sample of fault pairs"] $test };
+    (@test $engine:tt $sample:tt $test:item) => { #[test] #[ignore = "not in the sample"] $test };
 }
 
 // The last two rows need the right to create a user namespace, so `.ci/run` selects their sample by name.

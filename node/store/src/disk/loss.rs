@@ -81,7 +81,7 @@ fn quarantine_record(view: &dyn View, key: &Bytes, head: &Bytes) -> Option<Vec<W
 }
 
 /// Returns the writes that record the loss of these key ranges. Apply them after those of [`withdraw`].
-/// `corrupt` reads the store while it still has the corrupt blocks. `kept` returns only rows that will remain.
+/// `corrupt` reads the store while it still has the corrupt blocks. `kept` returns only rows that remain.
 ///
 /// # Errors
 ///

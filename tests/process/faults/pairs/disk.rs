@@ -56,7 +56,8 @@ impl<'a> Disk<'a> {
             shell.current_dir(dev.path(&format!("node{number}")));
             disk.namespace = Some(Dialogue::start(&mut shell));
             disk.shell(&format!(
-                "mv data old && mkdir data && mount -t tmpfs -o {ROOMY},mode=700 none data && cp -r old/. data"
+                "mv data old && mkdir data && mount -t tmpfs -o {ROOMY},mode=700 none data && \
+                 cp -r old/. data"
             ));
             disk.start();
         } else {
