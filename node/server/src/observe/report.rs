@@ -171,11 +171,15 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             );
         }
         Event::TreeCorrected { leaves } => {
-            metrics.background.count_tree_corrections(*leaves);
-            tracing::warn!(
-                leaves,
-                "the Merkle tree did not match the stored records and was corrected"
-            );
+            let before = metrics.background.count_tree_corrections(*leaves);
+            let total = before + leaves;
+            // A lost file can affect thousands of leaves, so log only when the total has doubled.
+            if before.checked_ilog2() < total.checked_ilog2() {
+                tracing::warn!(
+                    leaves = total,
+                    "the Merkle tree did not match the stored records and was corrected"
+                );
+            }
         }
         Event::Scrubbed {
             records,

@@ -28,8 +28,10 @@ pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
 
 /// Returns the condition of a node whose `free` bytes are fewer than `disk_free_min`.
 pub(crate) fn disk_full(name: &str, free: u64) -> NodeCondition {
+    // A disk without inodes reports no free bytes.
+    let or_inodes = if free == 0 { " (or no inodes)" } else { "" };
     let message = format!(
-        "{name} has only {} of its disk free and rejects new values: delete data, free space, or \
+        "{name} has only {} of its disk free{or_inodes} and rejects new values: delete data, free space, or \
          add nodes",
         size(free)
     );

@@ -92,8 +92,7 @@ impl VerifyTotals {
             ));
         }
         if !self.unlisted.is_empty() {
-            let next = "next   start all nodes that are down, so that the records can be rebuilt \
-                from the other replicas; then run quorate verify";
+            let next = "next   quorate cluster status, which says what the repair waits for";
             lines.push(next.to_owned());
         }
         if self.differences > 0 {

@@ -387,9 +387,9 @@ impl Refill {
         (!self.lost.is_empty()).then(|| {
             let name = cluster.name(cluster.me);
             let message = format!(
-                "{name} lacks records that were in a corrupt block, and the other replicas cannot restore \
-                 them. Listings and reads of absent keys in that range fail until you run: \
-                 quorate accept-loss {name}"
+                "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
+                 its contents. Listings, strong keys and reads of absent keys in that range fail until you \
+                 run: quorate accept-loss {name}"
             );
             NodeCondition::warning(ConditionKind::DataLoss, message)
         })

@@ -126,8 +126,9 @@ impl Background {
         self.moved_bytes.inc_by(bytes);
     }
 
-    pub(crate) fn count_tree_corrections(&self, leaves: u64) {
-        self.tree_corrections.inc_by(leaves);
+    /// Returns the previous total.
+    pub(crate) fn count_tree_corrections(&self, leaves: u64) -> u64 {
+        self.tree_corrections.inc_by(leaves)
     }
 
     pub(crate) fn count_scrub_pass(&self, records: u64, bytes: u64) {
