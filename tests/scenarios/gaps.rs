@@ -1,4 +1,5 @@
 //! Gaps that no replica covers. The data is in a bucket that no oracle checks, because it is really lost.
+#![cfg(test)]
 
 use bytes::Bytes;
 use quorate_core::{

@@ -37,7 +37,7 @@ pub(super) struct Mark {
     dirty: bool,
     /// The last commit number that this process has written.
     written: u64,
-    /// The hash of the copy of the node's own state, if that copy is current. It is stored XORed with the
+    /// The hash of the copy of the node's own state, if that copy is current. It is stored mixed with the
     /// commit number, so that it turns invalid if release 0.4.0 overwrites only the number.
     pub(super) meta_hash: Option<u64>,
 }

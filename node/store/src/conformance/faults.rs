@@ -419,7 +419,10 @@ fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
     let hashes = (1..100).map(|number| put(key(number), value(number, 3)));
     case.store
         .engine()
-        .commit(&Vec::from_iter(hashes.chain(seal.clone())), Persist::Now)
+        .commit(
+            &hashes.chain(seal.clone()).collect::<Vec<_>>(),
+            Persist::Now,
+        )
         .unwrap();
     case.store.flush_to(Level::First);
     case.store.corrupt(&key(50), &value(50, 3), Block::Data);

@@ -93,7 +93,7 @@ pub(crate) fn record(
     lost: &[KeyRange],
 ) -> Result<Vec<Write>, RepairError> {
     let buckets = writer.known_buckets();
-    let mut writes = Vec::new();
+    let mut batch = Vec::new();
     let mut gaps = BTreeSet::new();
     for range in lost {
         for table in Table::ALL {
@@ -103,9 +103,9 @@ pub(crate) fn record(
             match table {
                 Table::Objects => gaps.extend(layout::record_gaps(&range, buckets.as_deref())),
                 Table::Pieces => gaps.extend(piece_gaps(kept, &range, buckets.as_deref())),
-                Table::Meta => writes.extend(restore_own_state(writer, corrupt, &range)?),
+                Table::Meta => batch.extend(restore_own_state(writer, corrupt, &range)?),
                 Table::Hints => {}
-                Table::Trees => writes.push(Write::Delete {
+                Table::Trees => batch.push(Write::Delete {
                     table,
                     key: SEAL_KEY.into(),
                 }),
@@ -116,8 +116,8 @@ pub(crate) fn record(
     let gaps = gaps
         .into_iter()
         .flat_map(|gap| gap.distinct_from(&writer.earlier_gaps));
-    writes.extend(gaps.map(Gap::open));
-    Ok(writes)
+    batch.extend(gaps.map(Gap::open));
+    Ok(batch)
 }
 
 /// Returns the gaps that cover the records whose pieces were in the range `lost`.

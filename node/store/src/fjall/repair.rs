@@ -215,20 +215,20 @@ fn commit_loss(
 ) -> Result<(), RepairError> {
     let Corruption { file, lost, .. } = corruption;
     let (keyspace, view) = (fjall.handles()?.1, fjall.view());
-    let mut writes = Vec::new();
+    let mut batch = Vec::new();
     for range in lost {
         for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            writes.extend(loss::withdraw(&*view, &entry.key.user_key, &value));
+            batch.extend(loss::withdraw(&*view, &entry.key.user_key, &value));
         }
     }
-    writes.extend(loss::record(writer, &*view, &*view, lost)?);
+    batch.extend(loss::record(writer, &*view, &*view, lost)?);
     drop(view);
     corruption.check_unchanged(&keyspace)?;
-    if !fjall.has_room(writes.iter().map(Write::bytes).sum()) {
+    if !fjall.has_room(batch.iter().map(Write::bytes).sum()) {
         return Err(RepairError::NoSpace);
     }
-    Ok(writer.commit_loss(&writes)?)
+    Ok(writer.commit_loss(&batch)?)
 }
 
 /// Returns the values in older SSTables that a block of the file `corrupt` may have overwritten or deleted.

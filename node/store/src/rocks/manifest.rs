@@ -1,7 +1,7 @@
 //! Removes SSTables from the MANIFEST of a closed database, like `ldb unsafe_remove_sst_file`.
 //!
 //! RocksDB's API cannot do this: a compaction must read the file, and `delete_file_in_range` skips level 0.
-//! The MANIFEST is a log of *version edits*, in a format that RocksDB has kept from LevelDB
+//! The MANIFEST is a log of *version edits*, in a format that RocksDB has kept from `LevelDB`
 //! (`doc/log_format.md`). It is divided into blocks, and no record crosses the end of a block:
 //!
 //! ```text

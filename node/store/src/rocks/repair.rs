@@ -139,8 +139,8 @@ impl Repair<'_> {
                 .try_for_each(|entry| entry.map(drop))?;
         }
         if !self.files.is_empty() {
-            let (writes, lost_ranges) = self.write_draft(writer)?;
-            self.install(writer, &writes, lost_ranges)?;
+            let (changes, lost_ranges) = self.write_draft(writer)?;
+            self.install(writer, &changes, lost_ranges)?;
         }
         Ok(self.rocks.reopen()?)
     }
@@ -265,16 +265,16 @@ impl Repair<'_> {
             .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
             .collect();
         draft.write_batch()?;
-        let writes = loss::record(writer, &corrupt, &database, &lost)?;
+        let changes = loss::record(writer, &corrupt, &database, &lost)?;
         self.check_unchanged(&corrupt, blocks)?;
-        draft.apply(&writes)?;
+        draft.apply(&changes)?;
         for key in [&SEQUENCE_KEY[..], &COUNTER_KEY] {
             if lost.iter().any(|range| range.contains(&key.to_vec())) {
                 draft.set(key, Some(&self.rocks.sequence().to_le_bytes()))?;
             }
         }
         draft.finish()?;
-        Ok((writes, lost.len()))
+        Ok((changes, lost.len()))
     }
 
     /// Fills the folder `draft` with a database that lacks the corrupt files.
@@ -360,15 +360,15 @@ impl Repair<'_> {
             Ok(current) => draft.set(key, current.as_deref())?,
             Err(error) => {
                 self.expect_loss(error)?;
-                let writes = loss::withdraw(draft.database, key, value);
-                draft.withdrawn_bytes += writes.iter().map(Write::bytes).sum::<usize>() as u64;
+                let changes = loss::withdraw(draft.database, key, value);
+                draft.withdrawn_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
                 if draft.withdrawn_bytes > WITHDRAWN_TABLES_MAX * self.rocks.options.table_bytes {
                     self.check_unchanged(corrupt, Vec::new())?;
                     let reason =
                         "an unreadable SSTable may have superseded a large part of the store";
                     return Err(RepairError::Unrepairable(reason.to_owned()).into());
                 }
-                draft.apply(&writes)?;
+                draft.apply(&changes)?;
             }
         }
         Ok(())
@@ -391,11 +391,11 @@ impl Repair<'_> {
         Ok(checked.map_err(RepairError::from)?)
     }
 
-    /// Replaces the database by the draft, which has recorded the loss with `writes`.
+    /// Replaces the database by the draft, which has recorded the loss with `changes`.
     fn install(
         &mut self,
         writer: &mut Writer,
-        writes: &[Write],
+        changes: &[Write],
         lost_ranges: usize,
     ) -> Result<(), RepairError> {
         let mut kept = Vec::new();
@@ -410,7 +410,7 @@ impl Repair<'_> {
         self.bad_sectors.clear();
         self.has_installed = true;
         // Reads must know of the gaps before they can find a key absent.
-        writer.on_loss_recorded(writes);
+        writer.on_loss_recorded(changes);
         writer.save_meta()?;
         for (kept, path) in kept {
             loss::log_repair(&path, &kept, lost_ranges);
@@ -445,8 +445,8 @@ impl Draft<'_> {
             .write_without_wal(mem::take(&mut self.batch))?)
     }
 
-    fn apply(&mut self, writes: &[Write]) -> Result<(), ReadError> {
-        writes.iter().try_for_each(|write| match write {
+    fn apply(&mut self, changes: &[Write]) -> Result<(), ReadError> {
+        changes.iter().try_for_each(|write| match write {
             Write::Put { table, key, value } => self.set(&engine_key(*table, key), Some(value)),
             Write::Delete { table, key } => self.set(&engine_key(*table, key), None),
         })

@@ -416,7 +416,7 @@ fn repair_in_the_last_level_keeps_all_other_sstables() {
     // Open it once, so that no obsolete file is left. The MANIFEST then gets the torn end of a crash.
     drop(start(&dir));
     edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
-        bytes.extend([1, 2, 3, 4, 90, 0, 1, 6])
+        bytes.extend([1, 2, 3, 4, 90, 0, 1, 6]);
     });
     let (mut before, bytes) = (files(&dir, ".sst"), bytes_of(&dir, ".sst"));
     edit(&before.remove(10), |bytes| bytes.truncate(100));

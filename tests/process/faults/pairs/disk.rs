@@ -39,7 +39,7 @@ pub(super) struct Disk<'a> {
 }
 
 impl<'a> Disk<'a> {
-    /// Restarts the node, which makes RocksDB flush the latest writes into a file in level 0.
+    /// Restarts the node, which makes `rocksdb` flush the latest writes into a file in level 0.
     pub(super) fn prepare(dev: &'a Dev, number: u16, fault: Fault) -> Self {
         let mut disk = Self {
             dev,
@@ -110,7 +110,7 @@ impl<'a> Disk<'a> {
                 assert!(cc.status().expect("a C compiler").success());
             }
             Fault::NoSpace => {
-                self.shell("mount -o remount,size=16m data && ! cat /dev/zero >data/ballast 2>&-")
+                self.shell("mount -o remount,size=16m data && ! cat /dev/zero >data/ballast 2>&-");
             }
             Fault::NoInodes => self.shell(
                 "mount -o remount,nr_inodes=200 data && ! touch $(seq -f data/ballast%g 200) 2>&-",

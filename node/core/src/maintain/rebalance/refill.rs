@@ -311,9 +311,9 @@ impl Refill {
             self.step = Step::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
             return;
         };
-        let closes = before.difference(&after).map(|gap| gap.close());
+        let removals = before.difference(&after).map(|gap| gap.close());
         let opens = after.difference(&before).map(|gap| gap.open());
-        let batch = closes.chain(opens).collect();
+        let batch = removals.chain(opens).collect();
         cx.out
             .emit_urgent(InternalEvent::LossEnding(Loss::Gap(closed), batch));
         self.known.extend(after);

@@ -100,7 +100,7 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::AcceptLoss { node, ranges } => {
-            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, soon)?
+            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, soon)?;
         }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {

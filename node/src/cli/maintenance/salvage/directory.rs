@@ -324,7 +324,9 @@ impl Selection {
             .existing
             .iter()
             .find(|info| is_unique && info.id == Some(id.0));
-        let name = same.map(|info| info.name.as_str()).or(catalogue.name(id));
+        let name = same
+            .map(|info| info.name.as_str())
+            .or_else(|| catalogue.name(id));
         let name = name.map_or_else(|| format!("unknown-{:x}", id.0), str::to_owned);
         if self.bucket.as_ref().is_some_and(|only| *only != name) {
             return Target::Unselected;

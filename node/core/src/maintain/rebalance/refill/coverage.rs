@@ -53,7 +53,7 @@ pub(super) fn select(
                 let bucket = Some(bucket);
                 match parts.last_mut() {
                     Some(part) if part.bucket == bucket && part.last + 1 == first => {
-                        part.last = last
+                        part.last = last;
                     }
                     Some(_) | None => parts.push(Gap {
                         first,
