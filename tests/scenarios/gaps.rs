@@ -522,3 +522,20 @@ fn strong_keys_are_recovered_before_their_gap_closes() {
     }
     cluster.expect_no_loss(&["old"]);
 }
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn second_gap_during_the_recovery_of_a_strong_key_is_reported_as_a_loss() {
+    let mut cluster = Cluster::new(Mode::Strong, 3);
+    let (first, second) = (cluster.replicas[0], cluster.replicas[1]);
+    // The second replica sends its records, but cannot store the promise that a recovery needs.
+    cluster.story.world.processes[second].disk.set_full(true);
+    cluster.lose(first, cluster.around(5, 5));
+    cluster.story.wait(4_000);
+    cluster.story.world.processes[second].disk.set_full(false);
+    cluster.lose(second, cluster.around(5, 5));
+    cluster.story.wait(25_000);
+    let nodes = cluster.expect_loss(2);
+    cluster.accept(&nodes);
+    cluster.expect_no_loss(&["old"]);
+}

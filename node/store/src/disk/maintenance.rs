@@ -37,6 +37,8 @@ pub(crate) struct Suspicion {
 pub(crate) enum RepairError {
     #[error("the disk is too full to repair the store; free some space")]
     NoSpace,
+    #[error("no file is corrupt")]
+    NothingFound,
     #[error("{0}")]
     Io(String),
     #[error("{0}")]
@@ -178,9 +180,11 @@ impl MaintenanceQueue {
 
     /// Blocks during the first attempt at a pending repair. Fails if the repair is still pending afterwards.
     pub(crate) fn await_repair(&self) -> Result<(), RepairError> {
-        let waited = self
-            .changed
-            .wait_while(self.state(), |state| state.is_urgent() && !state.stop);
+        let waited = self.changed.wait_while(self.state(), |state| {
+            // That pause only saves work, and is no reason to call a record unreadable.
+            let is_paused = matches!(state.failed_repair, Some((RepairError::NothingFound, _)));
+            (state.is_urgent() || is_paused && state.failure.is_none()) && !state.stop
+        });
         let failed = waited
             .unwrap_or_else(PoisonError::into_inner)
             .failed_repair
@@ -210,9 +214,7 @@ impl MaintenanceQueue {
             .is_some_and(|since| began < since + FRUITLESS_WINDOW);
         drop(state);
         let error = match self.check_running().and_then(|()| repair(&suspicion)) {
-            Ok(false) if was_fruitless && !was_failing => {
-                RepairError::Io("no file is corrupt".to_owned())
-            }
+            Ok(false) if was_fruitless && !was_failing => RepairError::NothingFound,
             Ok(has_found) => {
                 return self.change(|state| {
                     (state.suspicion, state.failed_repair) = (None, None);

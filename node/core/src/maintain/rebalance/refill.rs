@@ -28,7 +28,7 @@ use self::{
     coverage::{
         Coverage, difference, intersection, is_strong, replicas, select, union, unreplicated,
     },
-    sweep::SweepOp,
+    sweep::{RECOVERY_POLL, RECOVERY_POLLS_MAX, SweepOp},
 };
 use super::floors::raise_version_floors;
 use crate::{
@@ -60,7 +60,8 @@ enum Step {
     #[default]
     Planning,
     Pulling,
-    Sweeping(OpHandle),
+    /// Has the time at which the sweep began.
+    Sweeping(OpHandle, Instant),
     /// Has the id of the first store command after the sweep. Earlier scans may miss refetched records.
     Closing(Ticket),
     WaitingUntil(Instant),
@@ -73,6 +74,8 @@ pub(crate) struct Refill {
     step: Step,
     /// The ring epoch and the gaps for which `step` holds.
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
+    /// Whether the refill of these gaps has begun again after a slow sweep.
+    has_repeated: bool,
     /// The gaps that are no new loss: those seen before, and those that this node is opening itself.
     known: BTreeSet<Gap>,
     /// What the last transfers have left uncovered; `None` without a final result.
@@ -129,9 +132,15 @@ impl Refill {
         if matches!(self.step, Step::Pulling | Step::Probing) {
             self.drive_transfers(cx, operations, queue);
         }
-        if matches!(self.step, Step::Sweeping(sweep) if operations.get::<SweepOp>(sweep).is_none())
+        if let Step::Sweeping(sweep, began) = self.step
+            && operations.get::<SweepOp>(sweep).is_none()
         {
             self.step = Step::Closing(cx.out.peek_ticket());
+            // Recoveries may have timed out because another replica has lost the same keys meanwhile.
+            let may_have_timed_out = began + RECOVERY_POLL * RECOVERY_POLLS_MAX <= cx.now.mono;
+            if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
+                self.restart(operations);
+            }
         }
         let Step::Closing(complete_from) = self.step else {
             return;
@@ -149,7 +158,7 @@ impl Refill {
     }
 
     fn restart(&mut self, operations: &mut Operations) {
-        if let Step::Sweeping(sweep) = std::mem::take(&mut self.step) {
+        if let Step::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
             operations.reschedule_or_remove(sweep, Flow::Over);
         }
         self.uncovered = None;
@@ -173,6 +182,7 @@ impl Refill {
             return;
         }
         self.planned_for = Some((epoch, cluster.gaps.clone()));
+        self.has_repeated = false;
         self.restart(operations);
         queue.cancel_plan(operations, Reason::Refill);
         let (old, new): (Vec<Gap>, Vec<Gap>) =
@@ -296,7 +306,7 @@ impl Refill {
                 handle,
                 SweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
             );
-            Step::Sweeping(handle)
+            Step::Sweeping(handle, cx.now.mono)
         };
     }
 

@@ -28,8 +28,8 @@ use crate::{
 
 /// How often a page is scanned again while its keys are being recovered, and how many times. After that, a
 /// key is left to its next access.
-const RECOVERY_POLL: Duration = Duration::from_millis(100);
-const RECOVERY_POLLS_MAX: u32 = 100;
+pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
+pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
 
 #[derive(Debug)]
 pub(super) struct SweepOp {
