@@ -202,6 +202,15 @@ fn administration() -> Vec<Request> {
         MaintenanceRequest::Finalize,
         MaintenanceRequest::Top,
         MaintenanceRequest::Slow { limit: 1 },
+        MaintenanceRequest::AcceptLoss {
+            node: node(),
+            ranges: vec![quorate_wire::LostRange {
+                bucket: String::new(),
+                bucket_id: 1,
+                first: 0,
+                last: 9,
+            }],
+        },
     ];
     let ring = [
         RingRequest::Stage(StagedChange::Weight {
