@@ -16,7 +16,7 @@ use quorate_wire::Request;
 
 use super::{
     excuse_if,
-    gaps::{LostRecord, contains, overlap},
+    gaps::{LostRecord, Replicas, contains, overlap},
     merkle, swaps,
 };
 use crate::{clients::history::index_of, world::World};
@@ -95,6 +95,25 @@ impl World {
             }
             self.record_lost_copy(node, key.clone(), true);
             self.expect_refill(node, key);
+        }
+    }
+
+    /// Returns whether a node has an open gap in a single-replica bucket, within a block that a fault has
+    /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
+    fn has_uncovered_gap(&self, node: usize) -> bool {
+        self.processes[node].disk.gaps().into_iter().any(|gap| {
+            let mut lost = self.damages.iter().flat_map(|damage| &damage.gaps);
+            lost.any(|(block, _)| overlap(gap, *block))
+                && gap
+                    .bucket
+                    .is_some_and(|id| Replicas::new(self.rings.newest()).has_single_replica(id))
+        })
+    }
+
+    /// Treats a gap that a node has inherited like one of its own disk, as far as its Merkle trees go.
+    pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
+        if !self.damages[node].has_stale_tree && self.has_uncovered_gap(node) {
+            self.damages[node].has_stale_tree = true;
         }
     }
 
@@ -192,6 +211,7 @@ impl World {
                 }
             }
             if damage.has_stale_tree
+                && open.is_empty()
                 && !damage.affects_record(now, |_| true)
                 && machine.view().is_tree_ready()
                 && merkle::check_against_store(process, now).is_ok()

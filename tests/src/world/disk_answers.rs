@@ -77,6 +77,7 @@ impl World {
         }
         self.check_hints(node);
         self.check_closed_gaps(node);
+        self.record_inherited_gaps(node);
         if told <= self.now {
             self.tell(node, life, completions);
         } else {
