@@ -53,7 +53,7 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
 fn the_hour_changes_no_outcome() {
     for seed in 0..5 {
         let run = |wall_shift_ms, dated_ids| {
-            let mut options = Options::from_seed(seed);
+            let mut options = Options::mixed(seed);
             options.duration = 10_000_000_000;
             options.classes.clock = false;
             options.wall_shift_ms = wall_shift_ms;

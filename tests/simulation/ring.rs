@@ -18,7 +18,7 @@ fn changes(seed: u64, calm: bool) -> u64 {
     let mut options = if calm {
         Options::calm(seed)
     } else {
-        Options::from_seed(seed)
+        Options::mixed(seed)
     };
     options.spare = 2;
     options.ring_interval = Some(500_000_000);

@@ -1,16 +1,17 @@
 //! Everything that can differ between two runs, all drawn from the seed.
 //!
-//! This is swarm testing: a seed decides how often faults strike, and also which classes of fault
-//! exist. So common faults do not hide rare combinations. No seed damages all copies of a key (see
-//! `nemesis`), so every failure of an oracle is a bug.
+//! An even seed gives a *mixed* run, which combines many features and classes of fault. An odd seed gives a
+//! *focused* run, which has few of them (see `swarm`). No seed damages all copies of a key (see `nemesis`),
+//! so every failure of an oracle is a bug.
 
 mod basics;
 pub(crate) mod data;
 mod extras;
 mod faults;
 mod features;
-mod focus;
 pub mod sites;
+mod situations;
+mod swarm;
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use quorate_core::{cluster::buckets::DEFAULT_BUCKET, model::limits::Limits};
 use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::{data::DataOptions, extras::Extras, sites::SiteOptions};
+pub(crate) use self::swarm::OperationMix;
+pub use self::{data::DataOptions, extras::Extras, sites::SiteOptions, swarm::Focus};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -36,6 +38,9 @@ pub struct Classes {
     pub pause: bool,
     /// Links are cut, in one or both directions.
     pub partition: bool,
+    /// Once in the run, a node is cut off for longer than the protocols' longest waits, and may restart
+    /// meanwhile.
+    pub long_outage: bool,
     /// Wall clocks jump.
     pub clock: bool,
     /// A disk becomes slow for a while.
@@ -295,6 +300,8 @@ pub struct TreeOptions {
 pub struct Options {
     /// The source of all random choices.
     pub seed: u64,
+    /// What the run concentrates on; `None` in a mixed run.
+    pub focus: Option<Focus>,
     /// How long faults are injected before the cluster may recover, in simulated nanoseconds.
     pub duration: u64,
     /// Whether messages are encoded and decoded in transit.
@@ -378,11 +385,21 @@ const MB: u64 = 1_000_000;
 
 impl Options {
     /// Draws the options of a seed.
+    #[must_use]
+    pub fn from_seed(seed: u64) -> Self {
+        if seed.is_multiple_of(2) {
+            Self::mixed(seed)
+        } else {
+            Self::focused(seed)
+        }
+    }
+
+    /// Draws the options of a mixed run.
     ///
     /// Each `with_*` step has its own random stream, so adding a step does not change the choices of
     /// the others.
     #[must_use]
-    pub fn from_seed(seed: u64) -> Self {
+    pub fn mixed(seed: u64) -> Self {
         Self::basic(seed)
             .with_rare_faults()
             .with_load()
@@ -414,6 +431,8 @@ impl Options {
             .with_lifetimes()
             .with_small_pages()
             .with_few_circles()
+            .with_zones()
+            .with_long_outages()
             .with_upgrade()
             .with_write_pages()
             .with_corrupt_transfers()

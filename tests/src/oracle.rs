@@ -48,6 +48,7 @@ pub mod outside;
 pub mod pages;
 pub mod phantom;
 pub mod pieces;
+mod progress;
 pub mod rebuilt;
 pub mod receipts;
 pub mod retries;
@@ -62,6 +63,7 @@ pub mod strong_availability;
 pub(crate) mod swaps;
 pub(crate) mod tokens;
 pub mod votes;
+mod zones;
 
 use std::fmt;
 

@@ -98,10 +98,12 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_strong();
     world.plan_loss();
     world.plan_border();
+    world.plan_long_outage();
     if let Some(pause) = world.nemesis.pause() {
         world.queue.plan(pause, Event::Strike);
     }
     world.run_until(world.options.duration);
+    world.require_progress();
     let rounds = match world.heal() {
         Ok(rounds) => rounds,
         Err(broken) => {
@@ -491,6 +493,7 @@ impl World {
         let net = &self.network.counts;
         for (name, count) in [
             ("deaths", self.deaths),
+            ("focused_writes", self.focused_writes),
             ("definitions", self.bucket_changes.history.changes()),
             ("swaps", self.swaps.oracle.count),
             ("rollbacks", self.swaps.oracle.rollbacks.count()),

@@ -152,6 +152,8 @@ pub struct World {
     pub faulty: bool,
     /// The number of node crashes so far.
     pub deaths: u64,
+    /// The number of writes in the mode of a focused run that succeeded amid the faults.
+    pub(crate) focused_writes: u64,
     /// How often any node has reached one of its resource limits.
     pub refusals: u64,
     /// Counts how many answers of replicas to reads carried full records, and how many only digests.
@@ -277,6 +279,7 @@ impl World {
             checked_collections: BTreeSet::new(),
             faulty: true,
             deaths: 0,
+            focused_writes: 0,
             refusals: 0,
             answers: DigestCounts::default(),
             writes: DeltaCounts::default(),
@@ -760,6 +763,7 @@ impl World {
                 if serves && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
                     self.check_feed_refusal(node, &waiting, &response);
+                    self.rule(self.check_zones(node, &waiting, &response));
                 } else {
                     self.excuse_outdated_node(&waiting, &response);
                 }

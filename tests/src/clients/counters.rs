@@ -24,7 +24,7 @@ use crate::{
         workload::{Call, Heard},
     },
     faults::nemesis::Fault,
-    options::Options,
+    options::{OperationMix, Options},
     oracle::{
         Broken, CheckResult,
         counter::{self, Counted, INCREMENTS_MAX, Increment},
@@ -207,7 +207,7 @@ impl World {
         }
         let counter = clients.in_use[position];
         let any = clients.rng.index(clients.counters.len());
-        let (action, request) = match clients.rng.below(40) {
+        let (action, request) = match OperationMix::new(&self.options).draw(&mut clients.rng, 40) {
             0..6 => (Action::Read(counter), self.count_read(true, counter)),
             6..10 => (Action::Read(any), self.count_read(true, any)),
             10..14 => self.some_look(position),
@@ -254,7 +254,10 @@ impl World {
         }
         self.change_counter_ttl();
         self.cut_from_owners(counter);
-        let pause = 1 + self.counters.rng.exponential(INTERVAL);
+        let pause = 1 + self
+            .counters
+            .rng
+            .bursty(self.options.operation_interval(INTERVAL));
         self.queue.plan(self.now + pause, Event::Count);
     }
 

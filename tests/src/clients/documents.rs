@@ -18,7 +18,7 @@ use crate::{
         callers::{CallerId, Callers},
         workload::{Call, Heard},
     },
-    options::Options,
+    options::{OperationMix, Options},
     oracle::{
         documents::{
             Document, View, Write,
@@ -84,8 +84,11 @@ pub(crate) struct DocumentClients {
     rng: Rng,
     callers: Callers,
     is_sorted: bool,
-    /// True if most clocks are right, so that the oracle knows when a ttl ends.
-    has_right_clocks: bool,
+    mix: OperationMix,
+    /// The chance per million that a document has a TTL.
+    expiring: u32,
+    /// The longer of the two TTLs, in nanoseconds.
+    long_ttl: u64,
     operations: Vec<Operation>,
     /// The document and the number of each write, by its id.
     named: BTreeMap<u128, (usize, usize)>,
@@ -138,7 +141,17 @@ impl DocumentClients {
             rng: Rng::new(options.seed, 0xd0c1),
             callers: Callers::new(options, 0xd0c2),
             is_sorted: options.data.documents_sorted,
-            has_right_clocks: options.keeps_true_time(),
+            mix: OperationMix::new(options),
+            expiring: match options.focus {
+                // The oracle must know when a TTL ends.
+                _ if !options.keeps_true_time() => 0,
+                Some(_) => options.workload.mortal,
+                None => 200_000,
+            },
+            long_ttl: options
+                .focus
+                .as_ref()
+                .map_or(6 * SECOND, |focus| 3 * SECOND + focus.scale),
             operations: Vec::new(),
             named: BTreeMap::new(),
             all: Vec::new(),
@@ -203,10 +216,10 @@ impl DocumentClients {
         self.in_use
             .retain(|used| self.all[*used].writes.len() < WRITES_MAX * 2 / 3);
         while self.in_use.len() < IN_USE {
-            let expires = self.has_right_clocks && self.rng.chance(200_000);
+            let expires = self.rng.chance(self.expiring);
             self.in_use.push(self.all.len());
             self.all.push(Document {
-                ttl: expires.then(|| *self.rng.pick(&[300 * MS, 6 * SECOND])),
+                ttl: expires.then(|| *self.rng.pick(&[300 * MS, self.long_ttl])),
                 ..Document::default()
             });
         }
@@ -227,7 +240,7 @@ impl DocumentClients {
             .filter(|kept| kept.document == document)
             .collect();
         let read = kept.get(self.rng.index(kept.len())).copied();
-        let kind = self.rng.below(40);
+        let kind = self.mix.draw(&mut self.rng, 40);
         let read = read.filter(|read| match kind {
             0 | 3..11 => true,
             11..15 => read.context.is_some(),
@@ -292,11 +305,11 @@ impl World {
         if self.options.classes.bit_rot && self.documents.rng.chance(10_000) {
             self.damage_document(document);
         }
-        // Operations come in bursts, so that they overlap also where the network is fast.
-        let rng = &mut self.documents.rng;
-        let mean = *rng.pick(&[MS, 80 * MS, 80 * MS]);
-        self.queue
-            .plan(self.now + 1 + rng.exponential(mean), Event::Document);
+        let pause = 1 + self
+            .documents
+            .rng
+            .bursty(self.options.operation_interval(54 * MS));
+        self.queue.plan(self.now + pause, Event::Document);
     }
 
     fn read_document(&mut self, document: usize, action: Action) {

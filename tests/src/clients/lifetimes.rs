@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::{
     clients::{callers::Callers, workload::Heard},
-    options::{Options, sites::STRONG_PLACEMENT},
+    options::{OperationMix, Options, sites::STRONG_PLACEMENT},
     oracle::{
         Broken,
         lifetimes::{Action, Model, PROMISE, Period, Read, TOLERANCE_MS, Write},
@@ -37,11 +37,12 @@ const MODES: [Mode; 8] = [
     Mode::Counter,
     Mode::Strong,
 ];
-/// The ttls of writes. All but the first outlast a race, and the last outlasts a run.
-const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
+/// The ttls of writes. All but the first outlast a race, and the last two outlast an outage.
+const TTLS_MS: [u64; 7] = [200, 0, 5_000, 5_000, 9_000, 60_000, 3_600_000];
 const MS: u64 = 1_000_000;
-/// A client moves on after this many reads of a key, so that the key rests until the end of the run.
-const READS_MAX: usize = 10;
+/// A client moves on after one of these numbers of reads, so that the key rests until the end of the run.
+/// Further writes would hide a wrong merge with a replica that has missed the last few.
+const READS_MAX: [usize; 4] = [2, 3, 4, 10];
 /// A client sends no request this shortly before an expiry is in doubt.
 const MARGIN_MS: u64 = 300;
 const WAIT_MAX_MS: u64 = 7_000;
@@ -149,12 +150,12 @@ impl Outcome {
 
 impl Key {
     /// Draws a write that the key's mode supports. Its value differs from all earlier ones.
-    fn some_write(&self, rng: &mut Rng, is_race: bool) -> Write {
+    fn some_write(&self, rng: &mut Rng, mix: OperationMix, is_race: bool) -> Write {
         let mode = self.model.mode;
         let number = self.reads.len();
         let latest = self.reads.last().cloned().flatten();
         let field = *rng.pick(&["a", "a", "a", "b"]);
-        let action = match (mode, rng.below(10)) {
+        let action = match (mode, mix.draw(rng, 10)) {
             (_, 0) if latest.is_some() => Action::Delete,
             (Mode::Counter, _) => Action::Put(json!(number)),
             (Mode::Siblings | Mode::Document | Mode::Strong, 1..3) => Action::Renew,
@@ -285,8 +286,9 @@ impl World {
     /// Starts the clients, if the run has them.
     pub(crate) fn plan_lifetimes(&mut self) {
         if self.options.data.lifetimes {
+            let focus = self.options.focus.as_ref().map(|focus| focus.mode);
             for mode in MODES {
-                self.begin_timed_key(mode);
+                self.begin_timed_key(focus.unwrap_or(mode));
             }
         }
     }
@@ -318,7 +320,8 @@ impl World {
         let is_certain = key.model.advance(&(now_ms..=now_ms + MARGIN_MS));
         let doubt = key.model.next_doubt();
         let can_wait = (now_ms..now_ms + WAIT_MAX_MS).contains(doubt.end());
-        if !key.is_known || READS_MAX < key.reads.len() || !is_certain && !can_wait {
+        let is_used_up = READS_MAX[number % READS_MAX.len()] < key.reads.len();
+        if !key.is_known || is_used_up || !is_certain && !can_wait {
             return self.begin_timed_key(mode);
         }
         let wants_expiry = key.model.value_count() > 1 || rng.chance(300_000);
@@ -342,7 +345,7 @@ impl World {
         let is_race = !matches!(mode, Mode::Lww | Mode::Counter)
             && key.model.value_count() == 1
             && rng.chance(300_000);
-        let write = key.some_write(rng, is_race);
+        let write = key.some_write(rng, OperationMix::new(&self.options), is_race);
         if is_race {
             let rival = renewal(*rng.pick(&TTLS_MS[1..]));
             self.write_timed_key(number, rival, self.now - 5 * MS);

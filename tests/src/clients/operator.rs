@@ -115,6 +115,10 @@ impl Operator {
                 old: self.rng.pick(&inside).clone(),
                 new: self.rng.pick(&outside).clone(),
             },
+            6 if self.sites.zones > 0 && self.rng.chance(500_000) => StagedChange::Zone {
+                node: self.rng.pick(&inside).clone(),
+                zone: format!("z{}", self.rng.index(self.sites.zones)),
+            },
             6 => StagedChange::Weight {
                 node: self.rng.pick(&inside).clone(),
                 weight: u32::try_from(self.rng.between(1, 3)).expect("small"),

@@ -179,6 +179,8 @@ pub struct Workload {
     rng: Rng,
     /// If set, all operations use this key.
     aim: Option<u32>,
+    /// In a focused run, the time after which other keys become hot, in nanoseconds.
+    hot_period: Option<u64>,
     /// The random stream that chooses the quorum settings (`sloppy`, `pw`) of each write.
     demands: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
@@ -215,6 +217,7 @@ impl Workload {
         }
         Self {
             aim: None,
+            hot_period: options.focus.as_ref().map(|focus| focus.scale),
             contexts: vec![BTreeMap::new(); work.clients],
             nodes: options.nodes + options.spare,
             replicas: options.replicas,
@@ -242,7 +245,11 @@ impl Workload {
 
     /// Returns a random pause before the next client operation, in nanoseconds.
     pub fn pause(&mut self) -> u64 {
-        self.rng.exponential(self.options.interval)
+        if self.hot_period.is_some() {
+            self.rng.bursty(self.options.interval)
+        } else {
+            self.rng.exponential(self.options.interval)
+        }
     }
 
     /// Returns the number of requests for which a client still awaits an answer.
@@ -290,7 +297,7 @@ impl Workload {
     pub fn next_op(&mut self, now: u64, history: &mut History, session: &Session) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
-        let key = self.some_key();
+        let key = self.some_key(now);
         let key = self.aim.unwrap_or(key);
         if self.rng.chance(self.options.gets) {
             let r = if self.rng.chance(self.options.own_quorum) {
@@ -349,7 +356,13 @@ impl Workload {
         Some(self.behaviour.below(longest * 1_000_000))
     }
 
-    fn some_key(&mut self) -> u32 {
+    fn some_key(&mut self, now: u64) -> u32 {
+        // Keys must also rest: the next write would hide a lost one, and prevent garbage collection.
+        if let Some(period) = self.hot_period.filter(|_| self.rng.chance(900_000)) {
+            let hot = self.rng.index(self.options.hot_keys) as u64;
+            let key = Rng::new(now / period, hot).index(self.options.keys);
+            return u32::try_from(key).expect("a run has few keys");
+        }
         let keys = if self.rng.chance(500_000) {
             self.options.hot_keys
         } else {

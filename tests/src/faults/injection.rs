@@ -447,8 +447,11 @@ impl World {
                 }
             }
             FaultEnd::Heal(links) => {
+                let is_isolated = self.nemesis.long_outage.contains(&self.now);
                 for (from, to) in links {
-                    self.network.set_cut(from, to, false);
+                    if !(is_isolated && (from == 0 || to == 0)) {
+                        self.network.set_cut(from, to, false);
+                    }
                 }
             }
             FaultEnd::Disk(node) => self.processes[node].disk.set_slow(false),

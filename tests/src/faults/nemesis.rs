@@ -7,7 +7,7 @@
 //! one node of a run, and never together with damage to single records. A disk that failed a sync keeps
 //! what it synced before.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
     options::{Classes, Extras, Options},
@@ -136,6 +136,10 @@ pub struct Nemesis {
     hot_keys: usize,
     /// The one node whose whole data directory may be damaged.
     victim: usize,
+    /// The chance per million that a fault strikes node 0 instead of a random node, so that faults overlap.
+    overlap: u32,
+    /// The period for which node 0 stays cut off, even if other partitions heal meanwhile.
+    pub(super) long_outage: Range<u64>,
     /// Random choices for corruption in a run with ring changes.
     pub(super) disks: Rng,
     muted: Vec<&'static str>,
@@ -160,6 +164,8 @@ impl Nemesis {
             } else {
                 Rng::new(options.seed, 0x0e32).index(options.nodes)
             },
+            overlap: if options.focus.is_some() { 400_000 } else { 0 },
+            long_outage: 0..0,
             disks: Rng::new(options.seed, 0x0e36),
             muted: options.muted.clone(),
             rng: Rng::new(options.seed, 0x0e31),
@@ -175,7 +181,11 @@ impl Nemesis {
     /// Returns the next fault; none if its class is switched off in `Options::muted`.
     pub fn next_fault(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
-        let node = self.rng.index(self.nodes);
+        let node = if self.rng.chance(self.overlap) {
+            0
+        } else {
+            self.rng.index(self.nodes)
+        };
         let lasts = self.rng.between(self.lasts_max / 20, self.lasts_max);
         let (name, fault) = match class {
             FaultClass::Crash => ("crash", self.crash(node, lasts)),
@@ -189,7 +199,9 @@ impl Nemesis {
             FaultClass::Partition => ("partition", Fault::Partition(self.cut(node), lasts)),
             FaultClass::Clock => {
                 let offset = i64::try_from(self.rng.below(600_000)).expect("a small number");
-                ("clock", Fault::Clock(node, offset - 300_000))
+                // Errors of minutes, seconds and fractions of a second meet different limits.
+                let divisor = *self.rng.pick(&[1, 1, 20, 200]);
+                ("clock", Fault::Clock(node, (offset - 300_000) / divisor))
             }
             FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
             FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, lasts)),

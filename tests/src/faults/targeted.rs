@@ -33,6 +33,8 @@ const HAUNTED: u64 = 12;
 const HAUNTED_PACE: u64 = 15 * MS;
 /// How long Paxos messages to a key's new replica are delayed after a ring change, in nanoseconds.
 const DEAF: u64 = 500 * MS;
+/// Longer than a short TTL plus the ten seconds for which a replica keeps an expired value, in nanoseconds.
+const LONG_OUTAGE: u64 = 20_000 * MS;
 
 impl World {
     /// Perhaps injects a fault that targets the step of a ring change that has just begun.
@@ -61,6 +63,21 @@ impl World {
                 self.cut_off(left[0], 0, lasts);
             }
             Phase::Moving | Phase::Switched | Phase::Stable => {}
+        }
+    }
+
+    /// Plans the long outage of a run that has one. It strikes node 0, whose clock may be wrong in any run.
+    pub(crate) fn plan_long_outage(&mut self) {
+        if !self.options.classes.long_outage {
+            return;
+        }
+        let after = self.turns.between(2_000, 8_000) * MS;
+        self.cut_off(0, after, LONG_OUTAGE);
+        self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
+        if self.turns.chance(500_000) {
+            let restart = Fault::Crash(vec![(0, self.turns.between(1, 1_000) * MS)]);
+            let at = self.now + after + self.turns.below(LONG_OUTAGE / 8);
+            self.queue.plan(at, Event::Fault(restart));
         }
     }
 

@@ -18,6 +18,7 @@ impl Options {
         let w_min = if classes.bit_rot { 2 } else { 1 };
         Self {
             seed,
+            focus: None,
             duration: 30_000 * MS,
             encode: true,
             nodes: *rng.pick(&[5, 5, 5, 5, 3, 4, 6, 7]),

@@ -103,6 +103,13 @@ impl Options {
         self
     }
 
+    /// In half of the runs with partitions, one outage is much longer than the others.
+    pub(super) fn with_long_outages(mut self) -> Self {
+        self.classes.long_outage =
+            self.classes.partition && Rng::new(self.seed, 0x0987).chance(500_000);
+        self
+    }
+
     /// In most runs, a page of a transfer has only a few records, so that a range takes several pages.
     pub(super) fn with_small_pages(mut self) -> Self {
         let sizes = [1, 600, 4_000, self.limits.transfer_page_bytes];
@@ -151,9 +158,14 @@ fn limits(rng: &mut Rng) -> Limits {
     if rng.chance(500_000) {
         limits.recent_bytes_max = 0;
     }
-    if rng.chance(750_000) {
-        return limits;
+    if !rng.chance(750_000) {
+        lower_limits(&mut limits, rng);
     }
+    limits
+}
+
+/// Lowers the limits of the nodes' queues and caches.
+pub(super) fn lower_limits(limits: &mut Limits, rng: &mut Rng) {
     let mut small = |least, most| usize::try_from(rng.between(least, most)).expect("small");
     limits.requests_max = small(8, 64);
     limits.replica_keys_max = small(16, 64);
@@ -163,5 +175,4 @@ fn limits(rng: &mut Rng) -> Limits {
     limits.repairs_max = small(32, 64);
     limits.recent_bytes_max = small(0, 65_536);
     limits.listing_records_max = small(1, 32);
-    limits
 }

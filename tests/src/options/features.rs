@@ -38,14 +38,18 @@ impl Options {
         if kind < 3 {
             return self;
         }
-        let work = &mut self.workload;
-        work.deletes = *rng.pick(&[50_000, 300_000, 500_000]);
+        self.workload.deletes = *rng.pick(&[50_000, 300_000, 500_000]);
         if kind < 6 {
-            let longest = Duration::from_nanos(self.nemesis.lasts_max);
-            self.limits.tombstone_age = work.timeout * 6 + longest + Duration::from_secs(2);
-            return self;
+            return self.gc_after_retries();
         }
         self.gc_at_once(&mut rng)
+    }
+
+    /// Makes nodes garbage-collect tombstones when no client can retry any more.
+    pub(super) fn gc_after_retries(mut self) -> Self {
+        let longest = Duration::from_nanos(self.nemesis.lasts_max);
+        self.limits.tombstone_age = self.workload.timeout * 6 + longest + Duration::from_secs(2);
+        self
     }
 
     /// Makes nodes garbage-collect tombstones as soon as all owners agree. Clients never retry in such a run.
@@ -102,6 +106,12 @@ impl Options {
         let mut rng = Rng::new(self.seed, 0x0a5d);
         let usual = Limits::default().full_max;
         self.limits.full_max = *rng.pick(&[usual, usual, 0, 0, 16, 200]);
+        self
+    }
+
+    /// In half of the runs, the nodes are in two or three zones.
+    pub(super) fn with_zones(mut self) -> Self {
+        self.sites.zones = *Rng::new(self.seed, 0x20e5).pick(&[0, 0, 2, 3]);
         self
     }
 

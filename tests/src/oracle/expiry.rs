@@ -68,6 +68,18 @@ pub fn answered(
     Ok(())
 }
 
+/// Checks a record that a node writes to its disk when the true time is `true_ms`: it must still have every
+/// value that has not expired. Whatever the node's clock shows, a removal cannot be undone.
+pub fn stored(node: &str, version_set: &VersionSet, true_ms: u64, at: u64) -> CheckResult {
+    let early = version_set
+        .siblings()
+        .find(|(_, version)| version.value.is_none() && Some(true_ms) < version.expires_at_ms);
+    early.map_or(Ok(()), |(_, version)| {
+        let detail = format!("{node} removes the value of {version:?} at {true_ms}");
+        Err(Broken::new(PROMISE, at, detail))
+    })
+}
+
 /// Checks one record: it must not contain a value that expired before `before_ms`.
 pub fn record(
     history: &History,

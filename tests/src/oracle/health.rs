@@ -285,6 +285,21 @@ impl World {
                 .any(|node| self.health.refused_at[*node] >= Some(since))
     }
 
+    /// Returns whether no fault has given `node` a reason to do without `replica` for the write `op`.
+    pub(super) fn is_undisturbed_pair(&self, node: usize, replica: usize, op: &Op) -> bool {
+        let since = op.started.saturating_sub(SETTLED);
+        let pair = [node, replica];
+        self.rings.is_stable()
+            && self.health.ring_changed < since
+            && self.hear_each_other(node, replica, since)
+            && !self.has_unreliable_link(&pair, since)
+            && pair.into_iter().all(|node| {
+                self.is_well(node, Degree::HasRoom, since)
+                    && self.health.refused_at[node] < Some(since)
+                    && !self.health.was_unregistered(node, since)
+            })
+    }
+
     /// Counts a refusal by a node that may not know the owners of keys.
     pub(crate) fn excuse_outdated_node(&self, waiting: &Waiting, response: &Response) {
         let attempt = &waiting.attempt;

@@ -97,6 +97,11 @@ impl MessageOracle {
         *minter = minter.filter(|known| *known == node);
     }
 
+    /// Returns whether `node`, and no other node, has created a version for an operation.
+    pub(crate) fn is_only_minter(&self, node: usize, index: OpIndex) -> bool {
+        self.minters.get(&index) == Some(&Some(node))
+    }
+
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
     pub fn decided(&mut self, epoch: u64) {
         self.votes.decided(epoch);
@@ -547,7 +552,7 @@ impl World {
         named: &[String],
     ) -> CheckResult {
         let no_loss = self.options.extras == Extras::NONE || self.options.extras.lying_disk;
-        if no_loss || self.message_oracle.minters.get(&index) != Some(&Some(node)) {
+        if no_loss || !self.message_oracle.is_only_minter(node, index) {
             return Ok(());
         }
         for name in named {

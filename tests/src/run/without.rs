@@ -16,6 +16,7 @@ const KNOBS: &[Knob] = &[
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
     ("partition", |o| o.muted.push("partition")),
+    ("long_outage", |o| o.classes.long_outage = false),
     ("bridge", |o| o.muted.push("bridge")),
     ("swizzle", |o| o.muted.push("swizzle")),
     ("clog", |o| o.muted.push("clog")),

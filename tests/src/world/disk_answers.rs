@@ -16,6 +16,7 @@ impl World {
     pub(crate) fn store(&mut self, node: usize, command: Command) {
         let ruling = self.check_residency(node, &command);
         self.rule(ruling);
+        self.rule(self.check_removals(node, &command));
         let process = &mut self.processes[node];
         if !matches!(command, Command::Write { .. }) {
             let at = self.now + process.disk.half_a_read();

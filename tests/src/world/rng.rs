@@ -74,6 +74,13 @@ impl Rng {
         u64::try_from(scaled).unwrap_or(u64::MAX)
     }
 
+    /// Returns a pause of about `mean` nanoseconds on average. Half of the pauses are about a millisecond, so
+    /// that operations overlap even on a fast network.
+    pub fn bursty(&mut self, mean: u64) -> u64 {
+        let mean = *self.pick(&[1_000_000, 2 * mean]);
+        self.exponential(mean)
+    }
+
     /// Returns a duration between two others, both included.
     pub fn duration(&mut self, low: Duration, high: Duration) -> u64 {
         self.between(nanos(low), nanos(high))

@@ -25,7 +25,7 @@ impl World {
     }
 
     /// Returns what a correct clock shows at a simulated time, in unix milliseconds.
-    pub(in crate::clients) const fn true_ms(&self, at: u64) -> u64 {
+    pub(crate) const fn true_ms(&self, at: u64) -> u64 {
         unix_ms(at).saturating_add_signed(self.options.wall_shift_ms)
     }
 

@@ -1,6 +1,9 @@
 //! Passes timestamps and expiry times to the oracles: when values expire, and which count as expired.
 
-use quorate_core::model::versions::Stamp;
+use quorate_core::{
+    model::versions::Stamp,
+    storage::{Command, RecordKey, Table, Write, format},
+};
 use quorate_wire::Condition;
 
 use crate::{
@@ -41,6 +44,29 @@ impl World {
         let latest = self.now + lasts;
         let before = op.expires.unwrap_or((earliest, latest));
         op.expires = Some((before.0.min(earliest), before.1.max(latest)));
+    }
+
+    /// Checks that a node whose clock may be wrong removes no value from its disk before the value expires.
+    pub(crate) fn check_removals(&self, node: usize, command: &Command) -> CheckResult {
+        let run = &self.options;
+        let is_outvoted = run.classes.clock && run.may_be_wrong(node) && run.keeps_true_time();
+        let (Command::Write { writes, .. }, true) = (command, is_outvoted) else {
+            return Ok(());
+        };
+        for write in writes {
+            if let Write::Put {
+                table: Table::Objects,
+                key,
+                value,
+            } = write
+                && let Some(key) = RecordKey::parse(key)
+                && let Ok(record) = format::decode(&key, value)
+            {
+                let name = &self.processes[node].name;
+                expiry::stored(name, &record.version_set, self.true_ms(self.now), self.now)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that an answer shows no value after its expiry, and hides none before.

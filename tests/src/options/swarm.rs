@@ -1,0 +1,398 @@
+//! Draws the options of a *focused* run, as in swarm testing (Groce et al., ISSTA 2012).
+//!
+//! A mixed run spreads its operations over many features and keys, so several rare events seldom meet on one
+//! key. A focused run has one bucket mode, a few keys, a few features and two or three kinds of fault. All of
+//! them are drawn at random. Its TTLs, delays and outages derive from one time scale, so that they race.
+
+use std::time::Duration;
+
+use quorate_core::model::limits::Limits;
+use quorate_ring::Phase;
+use quorate_wire::Mode;
+
+use super::{Classes, DataOptions, Loss, MS, Options, StrongOptions, WorkloadOptions};
+use crate::world::rng::Rng;
+
+/// The approximate number of operations in a focused run.
+const OPERATIONS: u64 = 1_500;
+/// The time scales in milliseconds. They range from a few round trips to more than the protocols' longest
+/// waits, such as the ten seconds for which a replica keeps an expired value.
+const SCALES_MS: [u64; 6] = [200, 700, 2_000, 5_000, 12_000, 12_000];
+const MODES: [Mode; 8] = [
+    Mode::Siblings,
+    Mode::Siblings,
+    Mode::Lww,
+    Mode::Counter,
+    Mode::Document,
+    Mode::Document,
+    Mode::Strong,
+    Mode::Strong,
+];
+
+/// What a focused run concentrates on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Focus {
+    /// The mode of the bucket that gets almost all operations.
+    pub mode: Mode,
+    /// The typical length of a TTL, a delay or an outage, in nanoseconds.
+    pub scale: u64,
+    /// The names of the features that clients and operators use.
+    pub features: Vec<&'static str>,
+    /// The names of the kinds of fault.
+    pub faults: Vec<&'static str>,
+}
+
+/// A feature or a kind of fault: its name, its relative frequency, and the function that enables it for a
+/// time scale in nanoseconds.
+type Ingredient = (&'static str, usize, fn(&mut Options, &mut Rng, u64));
+
+/// The features of every mode.
+const FEATURES: &[Ingredient] = &[
+    ("ttl", 4, |run, _, scale| {
+        run.workload.mortal = 500_000;
+        run.workload.ttl_max_ms = 2 * scale / MS;
+        run.strong.mortal = 300_000;
+        run.data.counter_ttl_ms = (scale / MS).max(1_000);
+        run.data.lifetimes = true;
+    }),
+    ("deletes", 3, |run, _, _| {
+        run.workload.deletes = 400_000;
+        run.strong.deletes = 300_000;
+    }),
+    ("retries", 4, |run, rng, scale| {
+        run.workload.retry = 900_000;
+        run.workload.needless_retry = *rng.pick(&[0, 200_000]);
+        run.net.client_loss = 50_000;
+        run.strong.retry = 900_000;
+        run.strong.linger = scale / 8;
+    }),
+    ("concurrent_retries", 2, |run, _, _| {
+        run.workload.cancellations = 400_000;
+        run.strong.retry = 900_000;
+        run.strong.cancellations = 300_000;
+    }),
+    ("garbage_collection", 3, |run, _, _| {
+        run.workload.deletes = 400_000;
+        run.strong.deletes = 300_000;
+        // `with_tombstone_age` raises the age if clients retry.
+        run.limits.tombstone_age = Duration::ZERO;
+    }),
+    ("feed", 2, |run, rng, scale| {
+        run.data.feed_ms = *rng.pick(&[(scale / MS).max(4_000), 3_600_000]);
+    }),
+    ("drains", 1, |run, _, scale| {
+        run.drain_interval = Some(2 * scale.max(500 * MS));
+    }),
+    ("bucket_changes", 1, |run, _, scale| {
+        run.bucket_interval = Some(scale.max(300 * MS));
+    }),
+];
+
+/// The further features of the siblings and last-write-wins modes. The clients of the other modes choose
+/// their operations with [`OperationMix`].
+const PLAIN_FEATURES: &[Ingredient] = &[
+    ("blind_writes", 2, |run, _, _| {
+        run.workload.contextual = 500_000;
+    }),
+    ("conditions", 2, |run, _, _| {
+        run.workload.conditional = 400_000;
+    }),
+    ("quorums", 3, |run, _, _| {
+        run.workload.own_quorum = 700_000;
+        run.workload.primary = 300_000;
+        run.workload.strict = 300_000;
+    }),
+    ("sessions", 2, |run, _, _| run.workload.sessions = 900_000),
+    ("batches", 1, |run, _, _| run.workload.batch_max = 8),
+    ("impatience", 1, |run, _, _| {
+        run.workload.cancelled = 200_000;
+        run.workload.hasty = 200_000;
+    }),
+    ("listings", 1, |run, _, scale| {
+        run.listing_interval = Some(scale / 4);
+    }),
+    ("collections", 2, |run, rng, _| {
+        run.data.collections = *rng.pick(&[1, 3]);
+    }),
+    ("index", 2, |run, _, _| run.data.indexed = true),
+];
+
+/// The faults that destroy no synced data.
+const FAULTS: &[Ingredient] = &[
+    ("crash", 6, |run, _, _| run.classes.crash = true),
+    ("power_cut", 2, |run, _, _| {
+        run.classes.power_cut = true;
+        run.classes.brownout = true;
+    }),
+    ("pause", 2, |run, _, _| run.classes.pause = true),
+    ("partition", 8, |run, rng, _| {
+        run.classes.partition = true;
+        run.classes.odd_partitions = rng.chance(400_000);
+    }),
+    ("clog", 3, |run, _, _| run.classes.clog = true),
+    ("clock", 4, |run, _, _| run.classes.clock = true),
+    ("slow_disk", 2, |run, rng, _| {
+        run.classes.slow_disk = true;
+        run.classes.hanging_reads = rng.chance(500_000);
+    }),
+    ("fsync_error", 1, |run, _, _| run.classes.fsync_error = true),
+    ("disk_full", 2, |run, rng, _| {
+        run.classes.disk_full = true;
+        run.classes.disk_low = rng.chance(500_000);
+    }),
+    ("overload", 1, |run, rng, _| {
+        run.classes.overload = true;
+        super::faults::lower_limits(&mut run.limits, rng);
+    }),
+    ("message_loss", 2, |run, _, _| run.net.loss = 50_000),
+    ("late_messages", 3, |run, _, scale| {
+        run.net.reorder = true;
+        run.net.duplicate = 50_000;
+        run.net.tail = 30_000;
+        run.net.tail_max = scale;
+        run.strong.late = 100_000;
+        run.strong.late_max = scale.min(1_000 * MS);
+    }),
+    ("ring_changes", 6, |run, rng, scale| {
+        run.enable_ring_changes(rng, scale);
+        run.classes.ring_steps = rng.chance(300_000);
+    }),
+];
+
+/// The faults that destroy a copy. A run has at most one of them, because two could destroy the last copy.
+const DESTRUCTIVE_FAULTS: &[Ingredient] = &[
+    ("corruption", 3, |run, rng, _| {
+        run.classes.bit_rot = true;
+        run.classes.ambush = rng.chance(300_000);
+        run.classes.silent_loss = rng.chance(300_000);
+        run.classes.misdirected = rng.chance(300_000);
+        run.strong.corruption = 10_000;
+        // The record cache would hide the corruption.
+        run.limits.recent_bytes_max = 0;
+    }),
+    ("lost_directory", 2, |run, rng, _| {
+        run.extras.wipe = true;
+        run.classes.crash_in_quarantine = rng.chance(400_000);
+    }),
+    ("old_directory", 2, |run, rng, _| {
+        run.extras.restore = true;
+        run.extras.damaged_journal = rng.chance(300_000);
+        run.extras.clone = rng.chance(300_000);
+    }),
+    ("dead_node", 1, |run, rng, scale| {
+        run.enable_ring_changes(rng, scale);
+        let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
+        run.loss = Some(*rng.pick(&[&steps[..], &[Loss::AnyTime]].concat()));
+    }),
+];
+
+impl Options {
+    /// Draws the options of a focused run.
+    pub(super) fn focused(seed: u64) -> Self {
+        let mut rng = Rng::new(seed, 0x5a12);
+        let mode = *rng.pick(&MODES);
+        let scale = *rng.pick(&SCALES_MS) * MS;
+        let mut run = Self::minimal(seed, &mut rng, scale).with_clients_of(mode, &mut rng);
+        let count = 2 + rng.index(2);
+        let mut features = run.enable_some(FEATURES, count, &mut rng, scale);
+        if matches!(mode, Mode::Siblings | Mode::Lww) {
+            features.extend(run.enable_some(PLAIN_FEATURES, 2, &mut rng, scale));
+        }
+        let destructive = usize::from(rng.chance(400_000));
+        let count = *rng.pick(&[2, 3, 3]) - destructive;
+        let mut faults = run.enable_some(FAULTS, count, &mut rng, scale);
+        faults.extend(run.enable_some(DESTRUCTIVE_FAULTS, destructive, &mut rng, scale));
+        run.workload.w_min = if destructive == 0 { 1 } else { 2 };
+        run.focus = Some(Focus {
+            mode,
+            scale,
+            features,
+            faults,
+        });
+        let uses_ttls = std::mem::take(&mut run.data.lifetimes);
+        run = run.with_sites().with_tombstone_age(&mut rng);
+        if uses_ttls {
+            run = run.with_lifetimes();
+        }
+        run.with_small_pages()
+            .with_few_circles()
+            .with_upgrade()
+            .with_zones()
+    }
+
+    /// Returns a cluster without faults whose clients only get and put a few keys.
+    fn minimal(seed: u64, rng: &mut Rng, scale: u64) -> Self {
+        let mut run = Self::basic(seed)
+            .with_digests()
+            .with_neighbours()
+            .with_data();
+        run.duration = (25 * scale).clamp(10_000 * MS, 120_000 * MS);
+        run.nodes = *rng.pick(&[3, 4, 5, 5, 6]);
+        run.sloppy = rng.chance(600_000);
+        run.classes = Classes::default();
+        run.nemesis.interval = rng.between(scale / 2, scale).max(300 * MS);
+        run.nemesis.lasts_max = 2 * scale;
+        run.net.tail = 0;
+        run.net.loss = 0;
+        run.net.duplicate = 0;
+        run.net.client_loss = 0;
+        run.disk.read_mean = *rng.pick(&[MS / 100, MS, 3 * MS]);
+        run.disk.told_mean = *rng.pick(&[0, 0, MS, 5 * MS]);
+        run.limits.recent_bytes_max = *rng.pick(&[0, Limits::default().recent_bytes_max]);
+        // Slow anti-entropy lets replicas differ for long enough to meet the next fault.
+        let interval = *rng.pick(&[scale, 8_000 * MS]);
+        run.trees.interval = Duration::from_nanos(interval.clamp(500 * MS, 8_000 * MS));
+        run.trees.audit_pause = Duration::from_secs(8);
+        run.data = DataOptions {
+            collections: 0,
+            indexed: false,
+            counters: false,
+            counter_ttl_ms: 0,
+            documents: false,
+            feed_ms: 0,
+            ..run.data
+        };
+        run.workload = WorkloadOptions {
+            clients: *rng.pick(&[2, 4, 6]),
+            hot_keys: *rng.pick(&[1, 2, 3]),
+            keys: *rng.pick(&[3, 6, 12]),
+            deletes: 0,
+            contextual: 1_000_000,
+            conditional: 0,
+            retry: 0,
+            needless_retry: 0,
+            own_quorum: 0,
+            value_max: *rng.pick(&[32, 300]),
+            timeout: Duration::from_millis(*rng.pick(&[1_000, 3_000, 3_000])),
+            ..run.workload
+        };
+        run
+    }
+
+    /// Gives most operations to the clients of one mode.
+    fn with_clients_of(mut self, mode: Mode, rng: &mut Rng) -> Self {
+        let interval = self.duration / OPERATIONS;
+        // The targeted faults and the final checks need some plain keys in every run.
+        self.workload.interval = 10 * interval;
+        match mode {
+            Mode::Siblings | Mode::Lww => {
+                self.workload.interval = interval;
+                self.lww = mode == Mode::Lww;
+            }
+            Mode::Counter => self.data.counters = true,
+            Mode::Document => self.data.documents = true,
+            Mode::Strong => {
+                let clients = *rng.pick(&[2, 3, 5]);
+                self.strong = StrongOptions {
+                    clients,
+                    keys: *rng.pick(&[2, 3, 6]),
+                    key_life: *rng.pick(&[30, 200]),
+                    interval: interval * clients as u64,
+                    timeout_ms: *rng.pick(&[1_500, 3_000]),
+                    deletes: 0,
+                    retry: 0,
+                    redis: rng.chance(200_000),
+                    ..StrongOptions::NONE
+                };
+            }
+        }
+        self
+    }
+
+    /// Enables `count` different ingredients, and returns their names.
+    fn enable_some(
+        &mut self,
+        ingredients: &[Ingredient],
+        count: usize,
+        rng: &mut Rng,
+        scale: u64,
+    ) -> Vec<&'static str> {
+        let repeated = |ingredient: &Ingredient| vec![*ingredient; ingredient.1];
+        let mut remaining: Vec<_> = ingredients.iter().flat_map(repeated).collect();
+        let mut names = Vec::new();
+        for _ in 0..count {
+            let (name, _, enable) = *rng.pick(&remaining);
+            remaining.retain(|other| other.0 != name);
+            enable(self, rng, scale);
+            names.push(name);
+        }
+        names
+    }
+
+    fn enable_ring_changes(&mut self, rng: &mut Rng, scale: u64) {
+        self.spare = 1 + rng.index(2);
+        self.ring_interval = Some((scale / 2).max(300 * MS));
+    }
+
+    /// If the run collects garbage, sets the lowest tombstone age that outlasts all retries.
+    fn with_tombstone_age(mut self, rng: &mut Rng) -> Self {
+        if !self.limits.tombstone_age.is_zero() {
+            return self;
+        }
+        // Nodes repeat a forwarded write of a strong key even if its client does not.
+        if self.workload.retry + self.workload.cancellations == 0 && self.strong.clients == 0 {
+            return self.gc_at_once(rng);
+        }
+        self.trees.audit_pause = Duration::from_secs(2);
+        self.gc_after_retries()
+    }
+
+    /// Returns the mean time between two operations of a mode's clients, in nanoseconds. It is `usual` in a
+    /// mixed run.
+    pub(crate) const fn operation_interval(&self, usual: u64) -> u64 {
+        if self.focus.is_some() {
+            self.duration / OPERATIONS
+        } else {
+            usual
+        }
+    }
+}
+
+/// Chooses among the kinds of operation of a client. A focused run omits some kinds, and so makes the others
+/// frequent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OperationMix {
+    /// The seed of a focused run, which determines its subset.
+    subset: Option<u64>,
+}
+
+impl OperationMix {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            subset: options.focus.as_ref().map(|_| options.seed),
+        }
+    }
+
+    /// Returns a number below `bound`. A focused run draws from at most eight numbers. These include the
+    /// highest, which must stand for an ordinary write.
+    pub(crate) fn draw(self, rng: &mut Rng, bound: u64) -> u64 {
+        match self.subset {
+            None => rng.below(bound),
+            Some(seed) => match rng.below(8) {
+                0 => bound - 1,
+                member => Rng::new(seed, 0x5a20 + member).below(bound),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn half_of_the_seeds_are_focused_and_together_use_every_ingredient() {
+        let all = (0..1_000).filter_map(|seed| Options::from_seed(seed).focus);
+        let all: Vec<Focus> = all.collect();
+        assert_eq!(all.len(), 500);
+        assert!(all.iter().all(|run| (2..=3).contains(&run.faults.len())));
+        let used: BTreeSet<_> = all
+            .into_iter()
+            .flat_map(|run| [run.features, run.faults].concat())
+            .collect();
+        let known = [FEATURES, PLAIN_FEATURES, FAULTS, DESTRUCTIVE_FAULTS].concat();
+        assert_eq!(used, known.iter().map(|(name, ..)| *name).collect());
+    }
+}
