@@ -38,8 +38,7 @@ pub struct Classes {
     pub pause: bool,
     /// Links are cut, in one or both directions.
     pub partition: bool,
-    /// Once in the run, a node is cut off for longer than the protocols' longest waits, and may restart
-    /// meanwhile.
+    /// Once in the run, a node is cut off for longer than the protocols' longest waits.
     pub long_outage: bool,
     /// Wall clocks jump.
     pub clock: bool,

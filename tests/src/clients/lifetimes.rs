@@ -26,7 +26,7 @@ use crate::{
 
 /// The names of the buckets and of the keys begin with this.
 pub(crate) const PREFIX: &str = "timed-";
-/// The mode of each client.
+/// The modes that the clients of a mixed run take in turn.
 const MODES: [Mode; 8] = [
     Mode::Document,
     Mode::Document,
@@ -37,12 +37,16 @@ const MODES: [Mode; 8] = [
     Mode::Counter,
     Mode::Strong,
 ];
-/// The ttls of writes. All but the first outlast a race, and the last two outlast an outage.
-const TTLS_MS: [u64; 7] = [200, 0, 5_000, 5_000, 9_000, 60_000, 3_600_000];
+/// The ttls of writes. All but the first outlast a race, and the last outlasts a run.
+const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
+/// The ttls with which a client renews a value that is about to expire.
+const EXTENSIONS_MS: [u64; 3] = [0, 9_000, 3_600_000];
+/// Many slow clients are better than few fast ones: a fault then falls between two writes of more keys.
+const CLIENTS: usize = 24;
 const MS: u64 = 1_000_000;
 /// A client moves on after one of these numbers of reads, so that the key rests until the end of the run.
 /// Further writes would hide a wrong merge with a replica that has missed the last few.
-const READS_MAX: [usize; 4] = [2, 3, 4, 10];
+const READS_MAX: [usize; 4] = [2, 2, 4, 10];
 /// A client sends no request this shortly before an expiry is in doubt.
 const MARGIN_MS: u64 = 300;
 const WAIT_MAX_MS: u64 = 7_000;
@@ -287,7 +291,7 @@ impl World {
     pub(crate) fn plan_lifetimes(&mut self) {
         if self.options.data.lifetimes {
             let focus = self.options.focus.as_ref().map(|focus| focus.mode);
-            for mode in MODES {
+            for mode in MODES.into_iter().cycle().take(CLIENTS) {
                 self.begin_timed_key(focus.unwrap_or(mode));
             }
         }
@@ -342,9 +346,12 @@ impl World {
         }
         key.is_read = false;
         key.began_ms = now_ms;
-        let is_race = !matches!(mode, Mode::Lww | Mode::Counter)
-            && key.model.value_count() == 1
-            && rng.chance(300_000);
+        let can_renew = !matches!(mode, Mode::Lww | Mode::Counter) && key.model.value_count() == 1;
+        if can_renew && *doubt.start() < now_ms + WAIT_MAX_MS && rng.chance(500_000) {
+            let extension = renewal(*rng.pick(&EXTENSIONS_MS));
+            return self.write_timed_key(number, extension, self.now);
+        }
+        let is_race = can_renew && rng.chance(300_000);
         let write = key.some_write(rng, OperationMix::new(&self.options), is_race);
         if is_race {
             let rival = renewal(*rng.pick(&TTLS_MS[1..]));
@@ -461,7 +468,7 @@ impl World {
             let detail = format!("{PREFIX}{number} during {during:?}: {what}; {model:?}, {sent:?}");
             Broken::new(PROMISE, self.now, detail)
         });
-        let pause = 50 * MS + clients.rng.exponential(100 * MS);
+        let pause = 50 * MS + clients.rng.bursty(700 * MS);
         self.queue.plan(self.now + pause, Event::Lifetime(number));
         self.rule(checked);
     }

@@ -120,6 +120,9 @@ impl World {
                     self.processes[node].clock.set_offset(offset_ms);
                 }
             }
+            Fault::IsolatedStart(node, lasts, offset_ms) => {
+                self.start_isolated(node, lasts, offset_ms)
+            }
             Fault::SlowDisk(node, lasts) => {
                 self.processes[node].disk.set_slow(true);
                 self.queue
@@ -174,6 +177,17 @@ impl World {
             Fault::Brownout(down, lasts, requests) => self.brownout(down, lasts, requests),
             Fault::Corruption(corruption) => self.corruption(corruption),
         }
+    }
+
+    fn start_isolated(&mut self, mut node: usize, lasts: u64, offset_ms: i64) {
+        if self.options.classes.clock {
+            if !self.options.may_be_wrong(node) {
+                node = 0;
+            }
+            self.carry_out(Fault::Clock(node, offset_ms));
+        }
+        self.crash(node, Some(lasts / 20));
+        self.cut_off(node, 0, lasts);
     }
 
     fn swizzle(&mut self, cuts: Vec<(usize, u64, u64)>) {

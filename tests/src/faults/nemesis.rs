@@ -34,6 +34,9 @@ pub enum Fault {
     Partition(Vec<(usize, usize)>, u64),
     /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
     Clock(usize, i64),
+    /// This node restarts, and has no network for the given time. In a run with wrong clocks, its clock
+    /// therefore has this offset, in milliseconds.
+    IsolatedStart(usize, u64, i64),
     /// This node's disk is slow for the given time.
     SlowDisk(usize, u64),
     /// The reads of this node's disk hang for the given time.
@@ -103,6 +106,7 @@ enum FaultClass {
     Pause,
     Partition,
     Clock,
+    IsolatedStart,
     SlowDisk,
     HangingReads,
     FsyncError,
@@ -197,11 +201,10 @@ impl Nemesis {
             }
             FaultClass::Pause => ("pause", Fault::Pause(node, lasts)),
             FaultClass::Partition => ("partition", Fault::Partition(self.cut(node), lasts)),
-            FaultClass::Clock => {
-                let offset = i64::try_from(self.rng.below(600_000)).expect("a small number");
-                // Errors of minutes, seconds and fractions of a second meet different limits.
-                let divisor = *self.rng.pick(&[1, 1, 20, 200]);
-                ("clock", Fault::Clock(node, (offset - 300_000) / divisor))
+            FaultClass::Clock => ("clock", Fault::Clock(node, self.clock_error_ms())),
+            FaultClass::IsolatedStart => {
+                let fault = Fault::IsolatedStart(node, lasts, self.clock_error_ms());
+                ("isolated_start", fault)
             }
             FaultClass::SlowDisk => ("slow_disk", Fault::SlowDisk(node, lasts)),
             FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, lasts)),
@@ -234,6 +237,12 @@ impl Nemesis {
         }
         *self.counts.entry(name).or_default() += 1;
         Some(fault)
+    }
+
+    /// Returns an error of up to five minutes, in either direction. Errors of minutes, seconds and fractions
+    /// of a second meet different limits.
+    fn clock_error_ms(&mut self) -> i64 {
+        (self.rng.below(600_000).cast_signed() - 300_000) / self.rng.pick(&[1, 1, 1, 20, 200])
     }
 
     fn corruption(&mut self, class: FaultClass, lasts: u64) -> (&'static str, Corruption) {
@@ -353,6 +362,10 @@ fn enabled(classes: &Classes, extras: Extras) -> Vec<FaultClass> {
         (classes.pause, FaultClass::Pause),
         (classes.partition, FaultClass::Partition),
         (classes.clock, FaultClass::Clock),
+        (
+            classes.clock || classes.crash && classes.partition,
+            FaultClass::IsolatedStart,
+        ),
         (classes.slow_disk, FaultClass::SlowDisk),
         (classes.hanging_reads, FaultClass::HangingReads),
         (classes.fsync_error, FaultClass::FsyncError),

@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// Plans the long outage of a run that has one. It strikes node 0, whose clock may be wrong in any run.
+    /// Plans the long outage of a run that has one. It strikes node 0.
     pub(crate) fn plan_long_outage(&mut self) {
         if !self.options.classes.long_outage {
             return;
@@ -74,11 +74,6 @@ impl World {
         let after = self.turns.between(2_000, 8_000) * MS;
         self.cut_off(0, after, LONG_OUTAGE);
         self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
-        if self.turns.chance(500_000) {
-            let restart = Fault::Crash(vec![(0, self.turns.between(1, 1_000) * MS)]);
-            let at = self.now + after + self.turns.below(LONG_OUTAGE / 8);
-            self.queue.plan(at, Event::Fault(restart));
-        }
     }
 
     /// Sometimes restarts a node that stores the cursor of a transfer, just before or after that is on disk.

@@ -109,9 +109,9 @@ impl Options {
         self
     }
 
-    /// In half of the runs, the nodes are in two or three zones.
+    /// In most runs, the nodes are in two or three zones.
     pub(super) fn with_zones(mut self) -> Self {
-        self.sites.zones = *Rng::new(self.seed, 0x20e5).pick(&[0, 0, 2, 3]);
+        self.sites.zones = *Rng::new(self.seed, 0x20e5).pick(&[0, 2, 2, 3]);
         self
     }
 

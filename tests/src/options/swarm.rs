@@ -218,6 +218,7 @@ impl Options {
             .with_few_circles()
             .with_upgrade()
             .with_zones()
+            .with_long_outages()
     }
 
     /// Returns a cluster without faults whose clients only get and put a few keys.

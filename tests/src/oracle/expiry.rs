@@ -68,12 +68,17 @@ pub fn answered(
     Ok(())
 }
 
-/// Checks a record that a node writes to its disk when the true time is `true_ms`: it must still have every
-/// value that has not expired. Whatever the node's clock shows, a removal cannot be undone.
-pub fn stored(node: &str, version_set: &VersionSet, true_ms: u64, at: u64) -> CheckResult {
-    let early = version_set
-        .siblings()
-        .find(|(_, version)| version.value.is_none() && Some(true_ms) < version.expires_at_ms);
+/// Checks a record that a node overwrites when the true time is `true_ms`. Unless the node has learned of a
+/// write, it must keep every value that has not expired, whatever its clock shows.
+pub fn stored(node: &str, [old, new]: [&VersionSet; 2], true_ms: u64, at: u64) -> CheckResult {
+    let early = new.siblings().find(|(dot, version)| {
+        version.value.is_none()
+            && Some(true_ms) < version.expires_at_ms
+            && old.version_vector() == new.version_vector()
+            && old
+                .siblings()
+                .any(|(same, held)| same == *dot && held.value.is_some())
+    });
     early.map_or(Ok(()), |(_, version)| {
         let detail = format!("{node} removes the value of {version:?} at {true_ms}");
         Err(Broken::new(PROMISE, at, detail))

@@ -21,6 +21,7 @@ const KNOBS: &[Knob] = &[
     ("swizzle", |o| o.muted.push("swizzle")),
     ("clog", |o| o.muted.push("clog")),
     ("clock", |o| o.muted.push("clock")),
+    ("isolated_start", |o| o.muted.push("isolated_start")),
     ("slow_disk", |o| o.muted.push("slow_disk")),
     ("disk_full", |o| o.muted.push("disk_full")),
     ("disk_low", |o| o.classes.disk_low = false),

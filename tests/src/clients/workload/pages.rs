@@ -25,7 +25,7 @@ impl Workload {
         session: &Session,
     ) -> Attempt {
         self.counts.operations += 1;
-        let key = key.unwrap_or_else(|| self.some_key());
+        let key = key.unwrap_or_else(|| self.some_key(now));
         let mut op = Op::new(key, false, now);
         if self.options.conditional > 0 {
             op.condition = Condition::IfAbsent;

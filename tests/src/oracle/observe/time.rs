@@ -59,11 +59,14 @@ impl World {
                 key,
                 value,
             } = write
+                && let Some(old) = self.processes[node].disk.synced(Table::Objects, key)
                 && let Some(key) = RecordKey::parse(key)
-                && let Ok(record) = format::decode(&key, value)
+                && let (Ok(old), Ok(new)) =
+                    (format::decode(&key, &old), format::decode(&key, value))
             {
                 let name = &self.processes[node].name;
-                expiry::stored(name, &record.version_set, self.true_ms(self.now), self.now)?;
+                let states = [&old.version_set, &new.version_set];
+                expiry::stored(name, states, self.true_ms(self.now), self.now)?;
             }
         }
         Ok(())
