@@ -393,10 +393,10 @@ impl Host {
         | Request::Wait(_)
         | Request::Feed(_) = request
         {
-            let ask = || self.submit_request(request, from);
+            let ask = |request| self.submit_request(request, from);
             return self
                 .buffers
-                .read_with_reservation(&from.name, expected, &self.metrics, ask)
+                .read_with_reservation(&from.name, request, expected, &self.metrics, ask)
                 .await;
         }
         self.submit_request(request, from).await

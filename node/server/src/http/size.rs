@@ -124,10 +124,10 @@ impl BucketReader<'_> {
     async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
         let host = &self.web.host;
         let expected = host.buffers.sizes.estimate(&request);
-        let ask = || host.submit_counted_as(Op::Admin, request, self.principal);
+        let ask = |request| host.submit_counted_as(Op::Admin, request, self.principal);
         let answer = host
             .buffers
-            .read_with_reservation(&self.principal.name, expected, &host.metrics, ask)
+            .read_with_reservation(&self.principal.name, request, expected, &host.metrics, ask)
             .await;
         let response = answer.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {

@@ -19,7 +19,10 @@ use crate::{
     access::transport::Plaintext,
     host::{Host, submit::PendingResponse},
     memory::pool::{BytePool, Permit, Permits},
-    net::{address::OwnAddress, buffers::overloaded},
+    net::{
+        address::OwnAddress,
+        buffers::{overloaded, queueing_timeout_ms},
+    },
 };
 
 /// The maximum number of readers of `/events`.
@@ -113,25 +116,8 @@ impl HttpFrontend {
         if self.stop.is_cancelled() {
             return Err(self.refuse(Limit::Draining));
         }
-        let timeout_ms = match request {
-            Request::Get(get) => &mut get.timeout_ms,
-            Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
-                &mut write.timeout_ms
-            }
-            Request::Page(page) => &mut page.timeout_ms,
-            Request::Keys(keys) => &mut keys.timeout_ms,
-            Request::Query(query) => &mut query.timeout_ms,
-            Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,
-            // The node queues waiters by itself, and operators must get through an overload.
-            Request::Wait(_)
-            | Request::Feed(_)
-            | Request::Explain(_)
-            | Request::Bucket(_)
-            | Request::Ring
-            | Request::Status
-            | Request::Maintenance(_)
-            | Request::Access(_)
-            | Request::RingChange(_) => return Ok(None),
+        let Some(timeout_ms) = queueing_timeout_ms(request) else {
+            return Ok(None);
         };
         if let Some(permit) = self.in_flight.acquire(&from.name).now_or_never() {
             return Ok(Some(permit));

@@ -8,8 +8,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, GetReply, Limit, Response, WriteReply, frame::ANSWER_BYTES_MAX};
-use tokio::time::timeout;
+use quorate_wire::{
+    ErrorBody, GetReply, Limit, Request, Response, WriteReply, frame::ANSWER_BYTES_MAX,
+};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     memory::{
@@ -20,7 +22,7 @@ use crate::{
     observe::metrics::Metrics,
 };
 
-/// The longest time for which a request waits for memory before it is refused.
+/// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
 pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
 /// An answer up to this size is never refused: the refusal would save nothing.
 pub(crate) const TINY_BYTES: usize = 1 << 10;
@@ -78,22 +80,31 @@ impl Buffers {
     }
 
     /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
-    /// answer.
+    /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT`].
     pub(crate) async fn read_with_reservation<E, F: Future<Output = Result<Response, E>>>(
         &self,
         user: &str,
+        mut request: Request,
         expected: usize,
         metrics: &Metrics,
-        ask: impl FnOnce() -> F,
+        ask: impl FnOnce(Request) -> F,
     ) -> Result<Response, E> {
         let pool = self.answers.of(user);
-        let Some(_expected) = reserve_with_timeout(&pool, expected).await else {
+        let timeout_ms = queueing_timeout_ms(&mut request);
+        let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
+        let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
+        let began = Instant::now();
+        let Some(_expected) = reserve_within(&pool, expected, wait).await else {
             return Ok(Response::Error(refuse_for_memory(
                 Limit::AnswerBytes,
                 metrics,
             )));
         };
-        let response = ask().await?;
+        if let Some(timeout_ms) = timeout_ms {
+            *timeout_ms -=
+                u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
+        }
+        let response = ask(request).await?;
         Ok(self.charge_response(user, response, metrics))
     }
 
@@ -142,10 +153,39 @@ pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: imp
 
 /// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.
 pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
+    reserve_within(pool, bytes, MEMORY_WAIT).await
+}
+
+async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {
     if bytes <= SMALL_BYTES && !pool.is_exhausted() {
         return Some(pool.charge(bytes));
     }
-    timeout(MEMORY_WAIT, pool.reserve(bytes)).await.ok()
+    timeout(wait, pool.reserve(bytes)).await.ok()
+}
+
+/// Returns the timeout of a request that may spend a part of it in a front end's queue.
+pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
+    let timeout_ms = match request {
+        Request::Get(get) => &mut get.timeout_ms,
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+            &mut write.timeout_ms
+        }
+        Request::Page(page) => &mut page.timeout_ms,
+        Request::Keys(keys) => &mut keys.timeout_ms,
+        Request::Query(query) => &mut query.timeout_ms,
+        Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,
+        // The node queues waiters by itself, and operators must get through an overload.
+        Request::Wait(_)
+        | Request::Feed(_)
+        | Request::Explain(_)
+        | Request::Bucket(_)
+        | Request::Ring
+        | Request::Status
+        | Request::Maintenance(_)
+        | Request::Access(_)
+        | Request::RingChange(_) => return None,
+    };
+    Some(timeout_ms)
 }
 
 /// Counts a request that is refused for lack of memory, and returns its error.

@@ -134,10 +134,20 @@ fn slow_senders_and_readers_hold_up_only_their_own_user() {
     });
     assert_eq!(victim.put(path, &value, &[]).status, 200);
 
+    let is_rejected = || attacker.get("/kv/default/large", &[]).status == 503;
     let reads = attacker.head("GET", path, &[], None).repeat(20);
     wait_until("the attacker has filled the memory for answers", || {
         (0..4).for_each(|_| begin(reads.as_bytes()));
-        attacker.get(path, &[]).status == 503
+        is_rejected()
     });
     assert!(victim.get(path, &[]).body == value);
+
+    // A read with a long timeout outlasts a later one with the default timeout.
+    let mut patient = KeepAlive::asking(&attacker, "/kv/default/large?timeout=10m", &[]);
+    wait_until("a later read is rejected", || {
+        begin(reads.as_bytes());
+        is_rejected()
+    });
+    drop(slow);
+    assert!(patient.answer().body == value);
 }
