@@ -6,33 +6,30 @@
 //! values. Its record leaves the quarantine only after all values to restore have been acknowledged.
 
 mod directory;
+mod restore;
 
-use std::{
-    collections::BTreeMap,
-    ffi::OsString,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, ffi::OsString};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_client::{Client, Context, OpId, tools};
-use quorate_core::model::json::conflict_layers;
+use quorate_client::{Client, tools};
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
     text::{rfc3339, show_value, size},
 };
 use quorate_wire::{
-    BucketInfo, CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
+    CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
     QuarantineReason, QuarantineRow, Version,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
-use xxhash_rust::xxh3::xxh3_128;
 
-use self::directory::{DirectoryReader, PAGE_ROWS, Report, Selection};
+use self::{
+    directory::{DirectoryReader, PAGE_ROWS, Report, Selection},
+    restore::{Restore, is_restored_copy},
+};
 use crate::cli::{
-    bulk::record::{BulkRecord, amount, restore_request},
     failure::Failure,
     terminal::{
         input::Encoding,
@@ -79,7 +76,7 @@ pub(crate) struct SalvageArgs {
 /// What has happened to a quarantined version of a key in the cluster, since a node set it aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VersionFate {
-    /// A replica holds the version.
+    /// A replica holds the version, or a restored copy of it.
     Held,
     /// A replica knows that the version was replaced or deleted.
     Replaced,
@@ -291,11 +288,15 @@ impl SalvageArgs {
         let mut sum = QuarantineTotals::default();
         let mut listed = Vec::new();
         let mut lines = Vec::new();
+        let mut fates = BTreeMap::<_, u64>::new();
         while let Some(rows) = self.page(client, &mut pages).await? {
             for row in rows.iter().filter(|row| self.is_meant(row, key)) {
                 sum.add(row);
                 if listed.len() < self.limit {
                     let states = states(client, row).await?;
+                    for state in &states {
+                        *fates.entry(state.as_str()).or_default() += 1;
+                    }
                     lines.extend(row_lines(row, &states));
                     listed.push(row_json(row, &states));
                 }
@@ -316,6 +317,13 @@ impl SalvageArgs {
             || {
                 let mut all = vec![sum.line(&self.node)];
                 all.extend(lines);
+                if !fates.is_empty() {
+                    let counts: Vec<_> = fates
+                        .iter()
+                        .map(|(fate, count)| format!("{count} {fate}"))
+                        .collect();
+                    all.push(format!("versions shown: {}", counts.join(", ")));
+                }
                 if more > 0 {
                     all.push(format!("… {more} more; raise --limit to see them"));
                 }
@@ -415,9 +423,21 @@ impl SalvageArgs {
                 | VersionFate::Differs
                 | VersionFate::Missing
                 | VersionFate::Unconfirmed => {
-                    let written = put(client, row, version, value, *ttl).await;
-                    match written {
-                        Ok(()) => done.restored += 1,
+                    let restore = Restore {
+                        bucket: bucket(row),
+                        row,
+                        version,
+                        value,
+                        ttl_ms: *ttl,
+                        is_replaced: state == VersionFate::Replaced,
+                        is_explicit: !self.all,
+                    };
+                    match restore.run(client).await {
+                        Ok(true) => done.restored += 1,
+                        Ok(false) => {
+                            done.replaced += 1;
+                            over = false;
+                        }
                         Err(error) => {
                             done.refuse(row, &error);
                             over = false;
@@ -428,92 +448,6 @@ impl SalvageArgs {
         }
         Ok(over)
     }
-}
-
-/// Writes a quarantined version as a new value. A repeat is safe, because it has the same operation id.
-async fn put(
-    client: &Client,
-    row: &QuarantineRow,
-    version: &Version,
-    value: &Bytes,
-    ttl_ms: Option<u64>,
-) -> Result<(), ErrorBody> {
-    let seed = [&row.id[..], version.dot.as_bytes()].concat();
-    let op_id = OpId::from_hash(xxh3_128(&seed).to_be_bytes());
-    let info = client
-        .admin()
-        .bucket(bucket(row))
-        .await
-        .map_err(tools::body)?;
-    let (client, mode) = (&tools::planned_for(client, &info), info.mode);
-    let put = match mode {
-        Mode::Document => return put_document(client, &info, row, version).await,
-        Mode::Counter => client
-            .bucket(bucket(row))
-            .increment(&row.key, amount(value)?),
-        Mode::Siblings | Mode::Lww | Mode::Strong => client
-            .put(bucket(row), &row.key, value.clone())
-            .content_type(version.content_type.clone()),
-    };
-    let mut put = put.sort(&row.sort).op_id(op_id);
-    if let Some(ttl) = ttl_ms {
-        put = put.ttl(Duration::from_millis(ttl.max(1)));
-    }
-    // In the other modes, the write would change the current value, so write only if the key has none.
-    if mode != Mode::Siblings {
-        put = put.if_absent();
-    }
-    let written = put.send().await;
-    written.map(|_| ()).map_err(tools::body)
-}
-
-/// Adds the values of a quarantined document to the present one, and replaces none. A repeat is safe.
-async fn put_document(
-    client: &Client,
-    info: &BucketInfo,
-    row: &QuarantineRow,
-    version: &Version,
-) -> Result<(), ErrorBody> {
-    let layers = conflict_layers(&version.conflicts)?;
-    let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
-    let present = tools::get(client.get(bucket(row), &row.key).sort(&row.sort))
-        .await
-        .map_err(tools::body)?;
-    let record = BulkRecord::new(
-        Name::new(row.key.clone(), row.sort.clone()),
-        vec![version.clone()],
-    );
-    if present.siblings.is_empty()
-        && record.is_outgrown_document(info)
-        && let Ok(restore) = restore_request(client, info, &record, None)
-    {
-        let restore = restore.context(&present.context.map(Context::from_bytes));
-        return tools::write(restore).await.map(drop).map_err(tools::body);
-    }
-    // A present document keeps its expiry. With the earliest dates, its values are still those shown.
-    let (expires_at_ms, mut at_ms) = match present.siblings.first() {
-        Some(present) => (present.expires_at_ms, documents.len() as u64),
-        None => (
-            version.expires_at_ms,
-            version.written_at_ms.max(documents.len() as u64),
-        ),
-    };
-    let put = |document: Bytes| {
-        let put = tools::blind(client.put(bucket(row), &row.key, document)).sort(&row.sort);
-        match expires_at_ms {
-            Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
-            None => put.never_expires(),
-        }
-    };
-    for document in documents {
-        tools::write(tools::dated(put(document), at_ms))
-            .await
-            .map_err(tools::body)?;
-        at_ms -= 1;
-    }
-    // Readers see the date of the last write, which should be a true one.
-    tools::write(put("{}".into())).await.map_err(tools::body)?;
-    Ok(())
 }
 
 /// The state of each version of a record, according to the replicas.
@@ -548,7 +482,9 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     let is_recounted = !clock.is_empty() && mode == Mode::Counter;
     let state = |version: &Version| {
         let mut held = replicas.iter().flat_map(|replica| &replica.versions);
-        if held.any(|held| is_same_version(mode, held, version)) {
+        if held.any(|held| {
+            is_same_version(mode, held, version) || is_restored_copy(held, row, version)
+        }) {
             return VersionFate::Held;
         }
         if mode == Mode::Document && !clock.is_empty() {
@@ -676,8 +612,8 @@ impl SalvageResult {
 
     fn lines(&self, node: &str) -> Vec<String> {
         let mut summary = format!(
-            "{} values restored, {} already present",
-            self.restored, self.held
+            "{} values restored, {} already present, {} skipped, {} failed",
+            self.restored, self.held, self.replaced, self.failed
         );
         let mut fate = "were skipped";
         if !is_path(node) {
@@ -694,9 +630,6 @@ impl SalvageResult {
         }
         for refused in &self.refused {
             lines.push(format!("not restored: {refused}"));
-        }
-        if self.failed > self.refused.len() as u64 {
-            lines.push(format!("in all, {} values were not restored", self.failed));
         }
         lines
     }

@@ -8,7 +8,9 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{Dev, copy_dir, http::metrics, on_each_engine, wait_until, words};
+use quorate_harness::{
+    Dev, copy_dir, http::metrics, on_each_engine, output::printed, wait_until, words,
+};
 use serde_json::Value;
 
 const KEYS: u64 = 100;
@@ -209,13 +211,42 @@ fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
     let foreign = Dev::with_engine(1, engine).run(&["salvage", store.to_str().unwrap()]);
     assert_eq!(foreign.exit, 2);
     // The second run must neither add siblings nor count twice.
-    for _ in 0..2 {
+    for restored in [1, 0] {
         for mode in modes {
-            dev.ok(&words(&format!("{RESTORE} {mode}")));
+            let all = dev.ok(&words(&format!("{RESTORE} {mode}"))).json;
+            assert_eq!(all["restored"], restored, "{mode}: {all}");
             assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value(mode)]);
             assert_eq!(dev.run(&["get", mode, "deleted"]).exit, 3);
         }
     }
+    for mode in modes.repeat(2) {
+        assert_deleted_value_is_restored_only_by_key(&dev, mode, value(mode));
+    }
+}
+
+fn assert_deleted_value_is_restored_only_by_key(dev: &Dev, mode: &str, value: &str) {
+    dev.ok(&["delete", mode, "kept"]);
+    let all = printed(dev, &format!("{RESTORE} {mode}"));
+    let summary = "0 values restored, 0 already present, 1 skipped, 0 failed";
+    assert!(all.contains(summary), "{mode}: {all}");
+    assert_eq!(dev.run(&["get", mode, "kept"]).exit, 3, "{mode}");
+
+    let by_key = RESTORE.replace("--all", &format!("{mode} kept"));
+    assert_eq!(dev.ok(&words(&by_key)).json["restored"], 1, "{mode}");
+    assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value]);
+    let outcome = match mode {
+        "document" => "restored",
+        "counter" => "failed",
+        _ => "held",
+    };
+    assert_eq!(dev.run(&words(&by_key)).json[outcome], 1, "{mode}");
+    assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value]);
+    let listing = printed(dev, &by_key.replace(" --restore", ""));
+    assert_eq!(
+        listing.contains("versions shown: 1 held"),
+        outcome == "held",
+        "{listing}"
+    );
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -156,12 +156,17 @@ fn a_killed_salvage_is_repeated_without_duplicates_or_undoing_a_delete() {
     killed.kill().expect("it is a child");
     killed.wait().expect("it is a child");
     dev.ok(&["delete", "default", first]);
-    dev.ok(&salvage);
+    let repeated = dev.ok(&salvage).json;
     assert_eq!(value(&dev, first, "3"), None);
     let all = export(&dev, "default");
     assert_eq!(
         (all.len(), all.concat().matches("precious").count()),
         (40, 39)
     );
-    assert_eq!(dev.ok(&words("salvage n2")).json["records"], 0);
+    // The deleted value stays in quarantine, unless the killed command had already discarded it.
+    assert!(repeated["replaced"].as_u64() <= Some(1), "{repeated}");
+    assert_eq!(
+        dev.ok(&words("salvage n2")).json["records"],
+        repeated["replaced"]
+    );
 }

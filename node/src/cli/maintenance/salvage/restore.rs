@@ -1,0 +1,165 @@
+//! Writes a salvaged version back to its bucket.
+//!
+//! The operation id is derived from the version, so that a repeated command neither duplicates a value nor
+//! undoes its deletion. The replicas acknowledge such a repeat without applying it.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use quorate_client::{Client, Context, OpId, tools};
+use quorate_core::model::json::conflict_layers;
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use crate::cli::bulk::record::{BulkRecord, amount, restore_request};
+
+/// The operation ids of all restores of one version share this many leading bytes.
+const ID_PREFIX_BYTES: usize = 8;
+
+fn operation_id(row: &QuarantineRow, version: &Version, salt: u64) -> OpId {
+    let seed = [&row.id[..], version.dot.as_bytes()].concat();
+    OpId::from_hash((xxh3_128(&seed) ^ u128::from(salt)).to_be_bytes())
+}
+
+/// True if `held` is a value that an earlier restore of `version` has written.
+pub(super) fn is_restored_copy(held: &Version, row: &QuarantineRow, version: &Version) -> bool {
+    let id = operation_id(row, version, 0);
+    !held.tombstone && held.op_id.starts_with(&id.as_bytes()[..ID_PREFIX_BYTES])
+}
+
+/// A version that no replica holds.
+pub(super) struct Restore<'a> {
+    pub(super) bucket: &'a str,
+    pub(super) row: &'a QuarantineRow,
+    pub(super) version: &'a Version,
+    pub(super) value: &'a Bytes,
+    pub(super) ttl_ms: Option<u64>,
+    /// Whether the replicas know that the version was replaced or deleted.
+    pub(super) is_replaced: bool,
+    /// Whether the operator has named the key, and so wants the value even if it was deleted.
+    pub(super) is_explicit: bool,
+}
+
+impl Restore<'_> {
+    /// Writes the version as a new value. Returns false if it is skipped, because it was restored before and
+    /// has since been replaced or deleted.
+    pub(super) async fn run(&self, client: &Client) -> Result<bool, ErrorBody> {
+        let row = self.row;
+        let info = client
+            .admin()
+            .bucket(self.bucket)
+            .await
+            .map_err(tools::body)?;
+        let (client, mode) = (&tools::planned_for(client, &info), info.mode);
+        if mode == Mode::Document {
+            return put_document(client, self.bucket, &info, row, self.version)
+                .await
+                .map(|()| true);
+        }
+        // A counter's response has no operation ids, so it would not reveal a repeat.
+        let may_hide_repeat = mode == Mode::Counter && self.is_replaced;
+        if !may_hide_repeat && self.write(client, mode, 0).await? {
+            return Ok(true);
+        }
+        if !self.is_explicit {
+            return Ok(false);
+        }
+        // Each change of the key yields a new id, while a repeat after a timeout keeps its id.
+        let get = client.get(self.bucket, &row.key).sort(&row.sort);
+        let context = tools::get(get).await.map_err(tools::body)?.context;
+        if self
+            .write(client, mode, xxh3_64(&context.unwrap_or_default()))
+            .await?
+        {
+            return Ok(true);
+        }
+        let message = "another write has replaced or deleted the value; repeat the command";
+        Err(ErrorBody::new(ErrorCode::Conflict, message))
+    }
+
+    /// Sends one write, and returns whether the key has its value afterwards.
+    async fn write(&self, client: &Client, mode: Mode, salt: u64) -> Result<bool, ErrorBody> {
+        let Self {
+            row,
+            version,
+            value,
+            ..
+        } = *self;
+        let put = if mode == Mode::Counter {
+            client
+                .bucket(self.bucket)
+                .increment(&row.key, amount(value)?)
+        } else {
+            client
+                .put(self.bucket, &row.key, value.clone())
+                .content_type(version.content_type.clone())
+        };
+        let mut put = put.sort(&row.sort).op_id(operation_id(row, version, salt));
+        if let Some(ttl) = self.ttl_ms {
+            put = put.ttl(Duration::from_millis(ttl.max(1)));
+        }
+        // In the other modes, the write would change the current value, so write only if the key has none.
+        if mode != Mode::Siblings {
+            put = put.if_absent();
+        }
+        let is_written = |held: &Version| {
+            is_restored_copy(held, row, version) || mode == Mode::Counter && !held.tombstone
+        };
+        match tools::write(put).await.map_err(tools::body) {
+            Ok(reply) => Ok(reply.siblings.iter().any(is_written)),
+            // The earlier restore had a longer TTL.
+            Err(error) if error.code == ErrorCode::OpIdReused => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Adds the values of a quarantined document to the present one, and replaces none. A repeat is safe.
+async fn put_document(
+    client: &Client,
+    bucket: &str,
+    info: &BucketInfo,
+    row: &QuarantineRow,
+    version: &Version,
+) -> Result<(), ErrorBody> {
+    let layers = conflict_layers(&version.conflicts)?;
+    let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
+    let present = tools::get(client.get(bucket, &row.key).sort(&row.sort))
+        .await
+        .map_err(tools::body)?;
+    let record = BulkRecord::new(
+        Name::new(row.key.clone(), row.sort.clone()),
+        vec![version.clone()],
+    );
+    if present.siblings.is_empty()
+        && record.is_outgrown_document(info)
+        && let Ok(restore) = restore_request(client, info, &record, None)
+    {
+        let restore = restore.context(&present.context.map(Context::from_bytes));
+        return tools::write(restore).await.map(drop).map_err(tools::body);
+    }
+    // A present document keeps its expiry. With the earliest dates, its values are still those shown.
+    let (expires_at_ms, mut at_ms) = match present.siblings.first() {
+        Some(present) => (present.expires_at_ms, documents.len() as u64),
+        None => (
+            version.expires_at_ms,
+            version.written_at_ms.max(documents.len() as u64),
+        ),
+    };
+    let put = |document: Bytes| {
+        let put = tools::blind(client.put(bucket, &row.key, document)).sort(&row.sort);
+        match expires_at_ms {
+            Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
+            None => put.never_expires(),
+        }
+    };
+    for document in documents {
+        tools::write(tools::dated(put(document), at_ms))
+            .await
+            .map_err(tools::body)?;
+        at_ms -= 1;
+    }
+    // Readers see the date of the last write, which should be a true one.
+    tools::write(put("{}".into())).await.map_err(tools::body)?;
+    Ok(())
+}
