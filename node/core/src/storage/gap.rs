@@ -23,8 +23,9 @@ use super::{
 pub const GAP_PREFIX: &[u8] = b"gap/";
 
 /// The advice for a request that has failed because replicas have gaps or corrupt records.
-pub(crate) const CORRUPTION_ADVICE: &str = "Data on these replicas is corrupt. Try again after the automatic \
-    repair. If no replica can restore the data, `quorate cluster status` names the remedy";
+pub(crate) const CORRUPTION_ADVICE: &str = "A replica has corrupt data. Try again after the automatic \
+    repair. If no replica can restore the data, `quorate cluster status` says so, and the error lasts \
+    until you run `quorate accept-loss`";
 
 /// A range of tokens in which the store may have lost records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

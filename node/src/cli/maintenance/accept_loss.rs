@@ -48,8 +48,9 @@ impl AcceptLossArgs {
         let extent = parts.collect::<Vec<_>>().join(", ");
         if !self.yes {
             return Err(Failure::usage(format!(
-                "{node} has lost records in key ranges that make up {extent}. Accepting the loss makes \
-                 their keys read as absent; add --yes to confirm"
+                "{node} may have lost records in key ranges that make up {extent}. If you accept the loss, \
+                 the lost keys read as absent, and the other keys in those ranges keep their values. \
+                 Nothing was changed; add --yes to confirm"
             )));
         }
         // The other replicas have the same loss, and each of them must give up its own state of strong keys.

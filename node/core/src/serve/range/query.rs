@@ -40,7 +40,7 @@ use crate::{
         resend::Resend,
     },
     serve::{get, strong},
-    storage::{RecordKey, index},
+    storage::{RecordKey, gap::CORRUPTION_ADVICE, index},
 };
 
 /// The most gets that one query runs at once.
@@ -492,14 +492,32 @@ impl QueryOp {
                 .pending()
                 .any(|node| self.is_building_index(node))
         {
-            let message = format!(
+            let mut message = format!(
                 "index {name:?} of bucket {bucket:?} is not built yet ({troubles}). Wait for it with \
                  `quorate index wait {bucket} {name}`"
             );
+            // An index is not rebuilt while its bucket has a gap.
+            if cx
+                .cluster
+                .gaps
+                .iter()
+                .any(|gap| gap.affects(self.plan.bucket.id))
+            {
+                message.extend([". ", CORRUPTION_ADVICE]);
+            }
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
+        let has_met_gap = self
+            .refusals
+            .values()
+            .any(|refusal| *refusal == PageRefusal::Gap);
+        let advice = if has_met_gap {
+            CORRUPTION_ADVICE
+        } else {
+            "Try again"
+        };
         let message = format!(
-            "too few replicas in bucket {bucket:?} responded to the query ({troubles}). Try again"
+            "too few replicas in bucket {bucket:?} responded to the query ({troubles}). {advice}"
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

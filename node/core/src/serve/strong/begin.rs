@@ -29,7 +29,10 @@ use crate::{
         put::forward::{ClientWrite, Coordinators, ForwardOp},
         validate::StrongWrite,
     },
-    storage::RecordKey,
+    storage::{
+        RecordKey,
+        gap::{CORRUPTION_ADVICE, in_gaps},
+    },
 };
 
 /// The time limit of a Paxos proposal that this node starts without a client's request.
@@ -104,12 +107,16 @@ fn propose(
         return Err(unknown_time_error());
     }
     if !cx.may_vote(&write.record_key) {
-        let message = format!(
-            "{} cannot vote on strong keys yet: a node must register with a majority of all \
-             members after it starts, and must be rebuilt after losing its disk. Nothing was \
-             applied; see `quorate cluster status`",
-            cx.cluster.name(cx.cluster.me)
-        );
+        let (name, key) = (cx.cluster.name(cx.cluster.me), &write.record_key);
+        let message = if in_gaps(&cx.cluster.gaps, key.bucket, key.token) {
+            format!("{name} cannot vote on key {key}; nothing was applied. {CORRUPTION_ADVICE}")
+        } else {
+            format!(
+                "{name} cannot vote on strong keys yet: a node must register with a majority of all \
+                 members after it starts, and must be rebuilt after losing its disk. Nothing was \
+                 applied; see `quorate cluster status`"
+            )
+        };
         return Err(ErrorBody::new(ErrorCode::Unavailable, message));
     }
     let adds_data = matches!(

@@ -39,7 +39,7 @@ use crate::{
         probe::probe_slow_replica,
         put::forward::{Coordinators, ForwardOp},
     },
-    storage::{RecordKey, format},
+    storage::{RecordKey, format, gap::CORRUPTION_ADVICE},
 };
 
 /// The answer of one owner.
@@ -89,6 +89,7 @@ pub(crate) struct StrongReadOp {
     overdue_before: Instant,
     /// True until the first timeout of a round, which is the time to hedge.
     is_in_usual_time: bool,
+    has_met_corruption: bool,
     /// The ballot that the owners are asked to accept, once their states were found to differ.
     repairing: Option<Ballot>,
     /// The owners that have accepted that ballot.
@@ -119,6 +120,7 @@ impl StrongReadOp {
             states: Gather::new(handle),
             overdue_before: cx.now.mono,
             is_in_usual_time: true,
+            has_met_corruption: false,
             repairing: None,
             repairs: Gather::secondary(handle),
             gc_epoch: GcEpoch::ZERO,
@@ -224,7 +226,11 @@ impl StrongReadOp {
                 Err(_) => return self.wait(),
             },
             ReplicaState::Known if self.cached.is_some() => self.cached.clone(),
-            ReplicaState::Known | ReplicaState::Unreadable => return self.wait(),
+            ReplicaState::Known => return self.wait(),
+            ReplicaState::Unreadable => {
+                self.has_met_corruption = true;
+                return self.wait();
+            }
         };
         let state = OwnerState::new(stored, fetched.accepted, fetched.digest);
         self.record_owner_state(cx, from, state)
@@ -239,7 +245,10 @@ impl StrongReadOp {
         let stored = match held {
             Held::Absent => None,
             Held::Present(stored) => Some(stored),
-            Held::Unreadable => return self.wait(),
+            Held::Unreadable => {
+                self.has_met_corruption = true;
+                return self.wait();
+            }
         };
         self.record_owner_state(cx, cx.cluster.me, OwnerState::new(stored, accepted, false))
     }
@@ -390,9 +399,14 @@ impl StrongReadOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
             let answered = self.states.answers().map(|(node, _)| node);
+            let advice = if self.has_met_corruption {
+                CORRUPTION_ADVICE
+            } else {
+                "Try again"
+            };
             let message = format!(
                 "a majority of the replicas of key {} did not reach consensus in time \
-                 (responded: {}). Try again",
+                 (responded: {}). {advice}",
                 &self.record_key,
                 cx.cluster.names(answered).join(", "),
             );
