@@ -70,7 +70,7 @@ impl MaintenanceCommand {
             Self::Top(top) => top.run(client, out).await.map(|()| 0),
             Self::Slow(slow) => slow.run(client, out).await.map(|()| 0),
             Self::Verify(verify) => verify.run(client, out).await,
-            Self::Scrub(scrub) => scrub.run(client, timeout, out).await.map(|()| 0),
+            Self::Scrub(scrub) => scrub.run(client, timeout, out).await,
             Self::Compact(compact) => compact.run(client, timeout, out).await,
             Self::AcceptLoss(accept) => accept.run(client, timeout, out).await.map(|()| 0),
             Self::Drain(drain) => drain.run(client, out).await.map(|()| 0),

@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::Client;
 use quorate_server::view::text::size;
-use quorate_wire::{ConditionKind, ErrorCode, ScrubStatus};
+use quorate_wire::{ConditionKind, ErrorCode, NodeStatus, ScrubStatus};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -29,7 +29,7 @@ const WAIT_SCRUB: Duration = Duration::from_hours(24);
 /// Let every node check all its stored records, and repair damaged ones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScrubArgs {
-    /// Wait until every node has finished.
+    /// Wait until every node has finished, and has refilled its gaps. Exits with code 1 if data is lost.
     #[arg(long)]
     wait: bool,
 }
@@ -82,32 +82,45 @@ impl ScrubArgs {
         client: &Client,
         timeout: Option<Duration>,
         out: &mut Out,
-    ) -> Result<(), Failure> {
+    ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(WAIT_SCRUB);
         let mut rows = scrubs(client, true).await?;
         let mut goals = BTreeMap::new();
         record_goals(&mut goals, &rows);
         if !self.wait {
-            return out.answer(scrubs_json(&rows, &goals), || {
+            out.answer(scrubs_json(&rows, &goals), || {
                 let names: Vec<&str> = goals.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
                 lines.extend(silent(&rows).map(|node| format!("{node} is not responding")));
                 lines
-            });
+            })?;
+            return Ok(0);
         }
         let mut told = WaitNotes::default();
         let mut checked = Instant::now();
         loop {
             let open = open(&rows, &goals);
-            if open.is_empty() || checked.elapsed() >= CHECK_STORES_EVERY {
-                check_stores(client).await?;
-                checked = Instant::now();
-            }
-            if open.is_empty() {
-                return out.answer(scrubs_json(&rows, &goals), || scrub_lines(&rows));
-            }
+            let message = if open.is_empty() {
+                let nodes = check_stores(client).await?;
+                // A gap that the scrub has just found may still turn out to be a loss.
+                let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
+                let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
+                    let losses: Vec<_> = messages(&nodes, ConditionKind::DataLoss).collect();
+                    let code = u8::from(!losses.is_empty());
+                    let mut json = scrubs_json(&rows, &goals);
+                    json["data_loss"] = json!(losses);
+                    out.answer(json, || [scrub_lines(&rows), losses].concat())?;
+                    return Ok(code);
+                };
+                format!("{name} has not refilled its gaps yet; see `quorate cluster status`")
+            } else {
+                if checked.elapsed() >= CHECK_STORES_EVERY {
+                    check_stores(client).await?;
+                    checked = Instant::now();
+                }
+                format!("the scrub is not finished on {}", open.join(", "))
+            };
             if Instant::now() >= until {
-                let message = format!("the scrub is not finished on {}", open.join(", "));
                 let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
                 failure.details = scrubs_json(&rows, &goals);
                 return Err(failure);
@@ -115,10 +128,7 @@ impl ScrubArgs {
             let jobs = rows
                 .iter()
                 .filter_map(|row| Some((row.node.as_str(), row.progress?)));
-            told.waits_for_jobs(
-                &format!("the scrub is not finished on {}", open.join(", ")),
-                jobs,
-            );
+            told.waits_for_jobs(&message, jobs);
             tokio::time::sleep(LOOK_EVERY).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.
@@ -134,14 +144,22 @@ impl ScrubArgs {
     }
 }
 
-/// Fails if a node of release 0.4.0 runs with a corrupt store, on which a scrub never ends.
-async fn check_stores(client: &Client) -> Result<(), Failure> {
-    let status = client.admin().status().await?;
-    let mut conditions = status.nodes.into_iter().flat_map(|node| node.conditions);
-    match conditions.find(|found| found.kind == ConditionKind::CorruptStore) {
-        Some(found) => Err(Failure::new(ErrorCode::Unavailable, found.message)),
-        None => Ok(()),
+/// Returns the status of all nodes. Fails if a node of release 0.4.0 runs with a corrupt store, on which a
+/// scrub never ends.
+async fn check_stores(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
+    let nodes = client.admin().status().await?.nodes;
+    if let Some(message) = messages(&nodes, ConditionKind::CorruptStore).next() {
+        return Err(Failure::new(ErrorCode::Unavailable, message));
     }
+    Ok(nodes)
+}
+
+/// Returns the messages of the nodes' conditions of one kind.
+fn messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = String> {
+    let conditions = nodes.iter().flat_map(|node| &node.conditions);
+    conditions
+        .filter(move |found| found.kind == kind)
+        .map(|found| found.message.clone())
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.

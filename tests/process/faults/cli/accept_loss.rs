@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _};
 
-use quorate_harness::{Dev, on_each_engine, wait_until};
+use quorate_harness::{Dev, on_each_engine};
 
 const KEYS: usize = 40;
 
@@ -51,17 +51,20 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
             .to_string()
             .contains("quorate accept-loss n1")
     };
-    wait_until("the status names the remedy", || {
-        dev.run(&["scrub"]);
-        is_reported()
-    });
+    let scrubbed = dev.run(&["scrub", "--wait"]);
+    assert_eq!(scrubbed.exit, 1, "{}", scrubbed.json);
+    assert!(
+        scrubbed.json["data_loss"]
+            .to_string()
+            .contains("quorate accept-loss n1")
+    );
 
     let get = |key: usize| dev.run(&["get", "default", &key.to_string()]);
     let lost: Vec<usize> = (0..KEYS).filter(|key| get(*key).exit != 0).collect();
     assert!(!lost.is_empty() && lost.len() < KEYS / 2, "{lost:?}");
     let error = get(lost[0]).json.to_string();
     assert!(
-        error.contains("unavailable") && error.contains("cluster status"),
+        error.contains("unavailable") && error.contains("accept-loss"),
         "{error}"
     );
     assert_ne!(dev.run(&["verify"]).exit, 0);
@@ -73,6 +76,7 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
     dev.node("kill", 1);
     dev.node("start", 1);
     assert!(!is_reported());
+    dev.ok(&["scrub", "--wait"]);
     for key in 0..KEYS {
         if lost.contains(&key) {
             assert_eq!(get(key).exit, 3);
@@ -82,4 +86,46 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
     }
     assert_eq!(dev.ok(&["verify"]).json["records"], KEYS - lost.len());
     dev.ok(&["backup", dev.path("backup").to_str().unwrap()]);
+}
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn strong_requests_and_queries_in_a_lost_range_name_accept_loss() {
+    use quorate_harness::{files::tables, wait_until, words};
+
+    let dev = Dev::with_engine(1, "rocksdb");
+    for line in [
+        "bucket create strong --mode strong",
+        "bucket create sorted --sorted",
+        "index create default name /name",
+        "put strong k v",
+        "put sorted k v --sort s",
+        &format!("put default k {}", value(0)),
+        "compact",
+    ] {
+        dev.ok(&words(line));
+    }
+    dev.node("stop", 1);
+    // Without its footer, no part of the file can be read.
+    let (bytes, path) = tables(&dev, 1).pop().unwrap();
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(b"corrupt", bytes - 7).unwrap();
+    dev.node("start", 1);
+    for line in [
+        "get strong k",
+        "put strong k v",
+        "items sorted k",
+        "find default name x",
+    ] {
+        wait_until(line, || {
+            let error = dev
+                .run(&words(&format!("{line} --timeout 1s")))
+                .json
+                .to_string();
+            error
+                .contains("quorate accept-loss")
+                .then_some(())
+                .ok_or(error)
+        });
+    }
 }
