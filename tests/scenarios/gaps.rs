@@ -539,3 +539,28 @@ fn second_gap_during_the_recovery_of_a_strong_key_is_reported_as_a_loss() {
     cluster.accept(&nodes);
     cluster.expect_no_loss(&["old"]);
 }
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
+    let mut options = Options::calm(86);
+    options.limits.recent_bytes_max = 0;
+    let mut cluster = Cluster::of(Story::with(options), Mode::Strong, 3);
+    let (first, second) = (cluster.replicas[0], cluster.replicas[1]);
+    let world = &mut cluster.story.world;
+    assert!(
+        world.processes[first]
+            .disk
+            .rot_readable(&cluster.key.store_key())
+    );
+    world.record_damage(first, cluster.key.clone());
+    cluster.lose(second, cluster.around(5, 5));
+    cluster.story.wait(25_000);
+    assert_eq!(cluster.get().unwrap_err().code, ErrorCode::Unavailable);
+    let world = &mut cluster.story.world;
+    world.replace_directory(first, None, <_>::default());
+    world.start(first);
+    cluster.story.wait(20_000);
+    cluster.expect_no_loss(&["old"]);
+    cluster.put("k", "new").unwrap();
+}

@@ -138,7 +138,13 @@ impl World {
     /// Returns whether all other replicas of a record are intact, and no write depends on this node's copy.
     fn may_corrupt(&self, replicas: &Replicas, node: usize, key: &RecordKey) -> bool {
         let dead = &self.node_loss.dead;
-        let mut others = replicas.in_any_ring(self, key);
+        // Two corrupt replicas of a strong key cannot recover. Any node may become a replica before it has
+        // repaired its copy or closed its gap.
+        let mut others = if replicas.is_strong(key.bucket) {
+            (0..self.processes.len()).collect()
+        } else {
+            replicas.in_any_ring(self, key)
+        };
         others.retain(|other| *other != node && !dead.contains(other));
         if dead.contains(&node)
             || !self.copies_are_spread()

@@ -73,6 +73,10 @@ impl Replicas {
             .is_some_and(|bucket| bucket.info.w > 1)
     }
 
+    pub(crate) fn is_strong(&self, bucket: BucketId) -> bool {
+        self.catalogue.consensus_bucket(bucket).is_some()
+    }
+
     pub(crate) fn has_single_replica(&self, bucket: BucketId) -> bool {
         self.catalogue.placement(bucket) == Some(Placement::new(1))
     }
