@@ -53,7 +53,10 @@ use crate::{
         upgrade::Upgrade,
         workload::{Attempt, Call, Heard, Workload},
     },
-    faults::{nemesis::Nemesis, node_loss::NodeLoss},
+    faults::{
+        nemesis::{Corruption, Nemesis},
+        node_loss::NodeLoss,
+    },
     options::Options,
     oracle::sites::SiteOracle,
     oracle::{
@@ -700,6 +703,9 @@ impl World {
                 Output::Event(event) => {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
+                    }
+                    if matches!(event, NodeEvent::FallbackUsed { .. }) {
+                        self.maybe_corrupt(Corruption::AnyHint);
                     }
                     self.record_cluster_time(node, &machine, &event);
                     self.check_end(node, &machine, &event);

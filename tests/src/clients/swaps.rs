@@ -14,6 +14,7 @@ use quorate_wire::{
 
 use crate::{
     clients::{callers::Callers, workload::Call},
+    faults::nemesis::Corruption,
     options::Options,
     oracle::{
         CheckResult,
@@ -163,6 +164,7 @@ impl World {
             _ => get(KEYS[swaps.rng.index(KEYS.len())]),
         };
         self.send_for_swaps(request);
+        self.maybe_corrupt(Corruption::LoadedRecord);
     }
 
     /// Checks that an open load ends by itself after the faults, and that the bucket then serves again.

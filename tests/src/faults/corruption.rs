@@ -1,6 +1,7 @@
-//! Corrupts records and blocks on several nodes while the ring changes.
+//! Corrupts records and blocks on several nodes while the ring changes, and hints and bulk-loaded records in
+//! any ring.
 //!
-//! Replicas move in such a run, so no fixed choice of victims can protect the last copy of a write. Instead,
+//! These copies move around, so no fixed choice of victims can protect the last copy of a write. Instead,
 //! the simulator inspects the disks before each fault, and skips a fault that could destroy such a copy.
 //! The exception is the single-replica buckets of the fencing-token clients, whose values may be lost.
 
@@ -8,7 +9,8 @@ use quorate_core::{
     model::versions::VersionSet,
     storage::{BucketId, RecordKey, Table, format, gap::Gap},
 };
-use quorate_ring::{ClusterConfig, Phase};
+use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_store::memory::Rot;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
@@ -18,14 +20,14 @@ use crate::{
 
 const MS: u64 = 1_000_000;
 
+fn includes(copy: Option<VersionSet>, held: &VersionSet) -> bool {
+    matches!(copy.unwrap_or_default().merge(held), Ok(false))
+}
+
 impl World {
     /// Schedules corruption for the transfers, handoffs or refills that a new configuration starts.
     pub(super) fn aim_corruption(&mut self, config: &ClusterConfig) {
-        let options = &self.options;
-        if !options.classes.bit_rot
-            || options.ring_interval.is_none()
-            || options.muted.contains(&"bit_rot")
-        {
+        if !self.has_bit_rot() || self.options.ring_interval.is_none() {
             return;
         }
         let rng = &mut self.nemesis.disks;
@@ -35,6 +37,81 @@ impl World {
             let fault = Event::Fault(Fault::Corruption(Corruption::AnyRecord));
             self.queue.plan(self.now + rng.between(1, within), fault);
         }
+    }
+
+    /// Sometimes schedules corruption of the hints or bulk-loaded records that are being written.
+    pub(crate) fn maybe_corrupt(&mut self, corruption: Corruption) {
+        if self.has_bit_rot() && self.nemesis.disks.chance(100_000) {
+            let rng = &mut self.nemesis.disks;
+            let within = *rng.pick(&[5 * MS, 500 * MS]);
+            let fault = Event::Fault(Fault::Corruption(corruption));
+            self.queue.plan(self.now + rng.between(1, within), fault);
+        }
+    }
+
+    fn has_bit_rot(&self) -> bool {
+        self.options.classes.bit_rot && !self.options.muted.contains(&"bit_rot")
+    }
+
+    /// Corrupts or removes a random hint, if its writes keep two other copies.
+    pub(super) fn corrupt_any_hint(&mut self) {
+        let mut hints = Vec::new();
+        for (node, process) in self.processes.iter().enumerate() {
+            hints.extend(process.disk.hints().into_iter().map(|hint| (node, hint)));
+        }
+        if hints.is_empty() {
+            return;
+        }
+        let (node, hint) = self.nemesis.disks.pick(&hints).clone();
+        let (owner, key) = RecordKey::parse_hint(&hint).expect("the keys of hints stay intact");
+        if let Some(held) = self.hint_on(node, owner, &key)
+            && self.has_two_copies_without(node, &key, &held)
+        {
+            // The real engine drops the hints of a corrupt block, and opens no gap for them.
+            let rot = *self
+                .nemesis
+                .disks
+                .pick(&[Rot::Flip, Rot::Truncate, Rot::Remove]);
+            self.processes[node].disk.rot_hint(&hint, rot);
+            let name = &self.processes[node].name;
+            self.trace.line(
+                self.now,
+                format_args!("fault: a hint of {key} rots on {name}: {rot:?}"),
+            );
+            self.count_fault("corrupt_hints", true);
+            self.damages[node]
+                .hints
+                .push((key, held.version_vector().clone()));
+        }
+    }
+
+    fn hint_on(&self, node: usize, owner: NodeId, key: &RecordKey) -> Option<VersionSet> {
+        let disk = &self.processes[node].disk;
+        let bytes = disk.synced(Table::Hints, &key.hint_store_key(owner))?;
+        Some(format::decode(key, &bytes).ok()?.version_set)
+    }
+
+    /// Returns whether two other nodes have all of `held`, as records of or hints for different replicas.
+    /// That is what a write is acknowledged with, so the other faults need not know about lost hints.
+    fn has_two_copies_without(&self, node: usize, key: &RecordKey, held: &VersionSet) -> bool {
+        let mut copies = Vec::new();
+        for owner in Replicas::new(self.rings.newest()).serving(self, key) {
+            for holder in (0..self.processes.len()).filter(|holder| *holder != node) {
+                let copy = if holder == owner {
+                    self.copy_on(owner, key).map(|record| record.version_set)
+                } else {
+                    self.hint_on(holder, self.processes[owner].id, key)
+                };
+                if includes(copy, held) && self.is_intact(holder, key) {
+                    copies.push((owner, holder));
+                }
+            }
+        }
+        copies.iter().any(|(owner, holder)| {
+            copies
+                .iter()
+                .any(|other| other.0 != *owner && other.1 != *holder)
+        })
     }
 
     /// Corrupts a random record of a random node, or the block that contains the record.
@@ -59,19 +136,37 @@ impl World {
             return self.lose_range(node, gap);
         }
         keys.retain(|key| replicas.writes_two_copies(key.bucket));
+        self.corrupt_one_of(&replicas, node, &keys);
+    }
+
+    /// Corrupts a record or a block of contents that are being loaded, served or retained.
+    pub(super) fn corrupt_loaded_record(&mut self) {
+        let node = self.nemesis.disks.index(self.processes.len());
+        let replicas = Replicas::new(self.rings.newest());
+        let mut keys = self.record_keys_on(node);
+        keys.retain(|key| replicas.is_bulk_loaded(key.bucket));
+        let is_corrupt = self.corrupt_one_of(&replicas, node, &keys);
+        self.count_fault("corrupt_loaded_records", is_corrupt);
+    }
+
+    /// Corrupts one of these records or its block. Returns false if the fault is skipped.
+    fn corrupt_one_of(&mut self, replicas: &Replicas, node: usize, keys: &[RecordKey]) -> bool {
         if keys.is_empty() {
-            return;
+            return false;
         }
-        let key = self.nemesis.disks.pick(&keys).clone();
+        let key = self.nemesis.disks.pick(keys).clone();
         if self.nemesis.disks.chance(500_000) {
-            let gap = self.block_around(&key, &keys);
-            if self.may_lose_block(&replicas, node, gap) {
+            let gap = self.block_around(&key, keys);
+            if self.may_lose_block(replicas, node, gap) {
                 self.count_corruption(node, "lost_blocks");
                 self.lose_range(node, gap);
+                return true;
             }
-        } else if self.may_corrupt(&replicas, node, &key) {
+        } else if self.may_corrupt(replicas, node, &key) {
             self.corrupt_record(node, key);
+            return true;
         }
+        false
     }
 
     /// Returns whether an uncovered gap must outlast ring changes. The previous release does not pass gaps
@@ -155,7 +250,14 @@ impl World {
         // A write is acknowledged with two copies, so the first loss is always safe.
         let is_first_loss = dead.is_empty() && !self.was_damaged_elsewhere(node, key);
         let held = self.copy_on(node, key).map(|record| record.version_set);
-        is_first_loss || self.is_replicated_without(replicas, node, key, &held.unwrap_or_default())
+        let held = held.unwrap_or_default();
+        // The oracle of bulk loads excuses no corruption, so the repair must find the record at once.
+        let is_repairable = !replicas.is_bulk_loaded(key.bucket)
+            || replicas.serving(self, key).into_iter().any(|other| {
+                let copy = self.copy_on(other, key).map(|record| record.version_set);
+                other != node && includes(copy, &held)
+            });
+        is_first_loss && is_repairable || self.is_replicated_without(replicas, node, key, &held)
     }
 
     /// Returns whether a node may die permanently although other nodes have lost copies.
@@ -168,7 +270,9 @@ impl World {
         let hints = hints.filter_map(|(key, bytes)| Some((RecordKey::parse_hint(&key)?.1, bytes)));
         records
             .chain(hints)
-            .filter(|(key, _)| replicas.writes_two_copies(key.bucket))
+            .filter(|(key, _)| {
+                replicas.writes_two_copies(key.bucket) || replicas.is_bulk_loaded(key.bucket)
+            })
             .filter(|(key, _)| self.was_damaged_elsewhere(node, key))
             .all(|(key, bytes)| {
                 let held = format::decode(&key, &bytes).map(|record| record.version_set);
@@ -200,7 +304,7 @@ impl World {
         others.iter().any(|other| serving.contains(other))
             && others.iter().all(|other| {
                 let copy = self.copy_on(*other, key).map(|record| record.version_set);
-                matches!(copy.unwrap_or_default().merge(held), Ok(false))
+                includes(copy, held)
             })
     }
 
@@ -215,7 +319,11 @@ impl World {
             ("corrupt_nodes_in_change", is_second && is_changing),
             ("corrupt_in_removal", !self.awaited_dead().is_empty()),
         ] {
-            *self.nemesis.counts.entry(name).or_default() += u64::from(applies);
+            self.count_fault(name, applies);
         }
+    }
+
+    pub(super) fn count_fault(&mut self, name: &'static str, applies: bool) {
+        *self.nemesis.counts.entry(name).or_default() += u64::from(applies);
     }
 }

@@ -227,6 +227,8 @@ impl World {
     fn corruption(&mut self, corruption: Corruption) {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
+            Corruption::AnyHint => self.corrupt_any_hint(),
+            Corruption::LoadedRecord => self.corrupt_loaded_record(),
             Corruption::BitRot(key) => {
                 if let Some((node, key)) = self.damageable(key) {
                     if self.options.ring_interval.is_none() {

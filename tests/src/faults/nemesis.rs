@@ -76,6 +76,10 @@ pub enum Fault {
 pub enum Corruption {
     /// A record or block of any bucket is corrupted on any node.
     AnyRecord,
+    /// A hint is corrupted or lost on any node.
+    AnyHint,
+    /// A record or block of the bulk-loaded bucket is corrupted on any node.
+    LoadedRecord,
     /// The record of this key is corrupted on one replica.
     BitRot(usize),
     /// One replica silently loses its record of this key.

@@ -15,11 +15,14 @@ use quorate_core::{
 use quorate_wire::Request;
 
 use super::{
-    excuse_if,
+    durability, excuse_if,
     gaps::{LostRecord, Replicas, contains, overlap},
     merkle, swaps,
 };
-use crate::{clients::history::index_of, world::World};
+use crate::{
+    clients::history::{OpIndex, index_of},
+    world::World,
+};
 
 /// The time of a repair that has not happened yet.
 const PENDING: u64 = u64::MAX;
@@ -40,6 +43,8 @@ pub(crate) struct Damage {
     /// The ranges of lost blocks, each with the time of its repair.
     gaps: Vec<(Gap, u64)>,
     pub(super) lost: Vec<LostRecord>,
+    /// The key and the version vector of each destroyed hint.
+    pub(crate) hints: Vec<(RecordKey, VersionVector)>,
     /// When the node was last rebuilt; `None` if it has never lost its data directory.
     rebuilt_at: Option<u64>,
     /// Whether a record was damaged since the Merkle trees last matched the store.
@@ -260,6 +265,21 @@ impl World {
             promise,
             "a copy was damaged",
         )
+    }
+
+    /// Returns whether a fault may have destroyed a node's copy of a write before it was acknowledged. A hint
+    /// counts only if it contained that write.
+    pub(super) fn excuses_acknowledged_copy(&self, node: usize, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let had_hint = self.damages[node].hints.iter().any(|(key, vector)| {
+            *key == self.layout.record_keys[index_of(op.key)]
+                && op.dots.iter().any(|dot| vector.covers(*dot))
+        });
+        excuse_if(
+            had_hint,
+            durability::PROMISE,
+            "a hint with the write was corrupted",
+        ) || self.excuses_copy(durability::PROMISE, node, op.key, op.started)
     }
 
     /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.

@@ -19,7 +19,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
 use quorate_wire::{LostRange, MaintenanceRequest};
 
-use super::{Broken, CheckResult, convergence::RECOVERY_MAX, tokens};
+use super::{Broken, CheckResult, convergence::RECOVERY_MAX, swaps, tokens};
 use crate::world::World;
 
 const PROMISE: &str = "gaps (P1, P8)";
@@ -71,6 +71,13 @@ impl Replicas {
         name.filter(|name| !tokens::BUCKETS.contains(name))
             .and_then(|name| self.catalogue.find(name).ok())
             .is_some_and(|bucket| bucket.info.w > 1)
+    }
+
+    /// Returns whether this is the id of served, retained or half-loaded contents of the bulk-loaded bucket.
+    pub(crate) fn is_bulk_loaded(&self, bucket: BucketId) -> bool {
+        self.catalogue
+            .name(bucket)
+            .is_some_and(|name| name.starts_with(swaps::BUCKET))
     }
 
     pub(crate) fn is_strong(&self, bucket: BucketId) -> bool {

@@ -533,8 +533,7 @@ impl World {
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_kept(node, index))
-                && !node
-                    .is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key, started))
+                && !node.is_some_and(|node| self.excuses_acknowledged_copy(node, index))
             {
                 missing.push(name.clone());
             }
@@ -554,7 +553,7 @@ impl World {
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
             let excused = not
                 .iter()
-                .filter(|node| self.excuses_copy(durability::PROMISE, **node, key, started));
+                .filter(|node| self.excuses_acknowledged_copy(**node, index));
             if excused.take(lacking).count() == lacking {
                 missing.clear();
             }

@@ -404,6 +404,12 @@ impl Disk {
         engine.rot_key(&mut self.chance, Table::Objects, key, rot)
     }
 
+    /// Corrupts one hint in this way.
+    pub fn rot_hint(&mut self, key: &Bytes, rot: Rot) {
+        let engine = self.worker.engine_mut();
+        engine.rot_key(&mut self.chance, Table::Hints, key, rot);
+    }
+
     /// Damages the first piece of a stored object; false if it has none.
     pub fn rot_piece(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
