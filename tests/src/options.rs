@@ -262,7 +262,7 @@ impl StrongOptions {
     };
 }
 
-/// The moment in a run at which one node dies permanently, or in a run with sites a whole site.
+/// The moment in a run at which one node or a whole site dies permanently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The node dies at a random moment.

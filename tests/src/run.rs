@@ -543,6 +543,12 @@ impl World {
             ("overlap_reads", self.overlap.reads),
         ]);
         faults.extend(self.node_loss.named());
+        if self.options.sites.is_on() {
+            faults.insert(
+                "buckets_dropped_in_sites",
+                self.bucket_changes.history.drops(),
+            );
+        }
         Report {
             seed: self.options.seed,
             options_hash: self.options.hash(),

@@ -331,6 +331,11 @@ impl World {
         let data = &self.options.data;
         self.history.term_kind = data.indexed.then_some(data.term_kind);
         self.trace.line(0, format_args!("{:?}", self.options));
+        if self.options.bucket_interval.is_some() {
+            // Clients may also change the buckets with which the cluster is founded.
+            let ruling = self.bucket_changes.history.adopted(self.rings.newest(), 0);
+            self.rule(ruling);
+        }
         for node in 0..self.processes.len() {
             self.start(node);
         }
@@ -565,7 +570,13 @@ impl World {
         // avoids a lost site at once.
         let avoids = !self.faulty
             || (self.site_oracle.lost.is_some() && matches!(attempt.call, Call::Operate));
-        while avoids && self.node_loss.dead.contains(&attempt.target) {
+        let site = self.options.sites.site(attempt.target);
+        // A client stays in its site if only one node of it has died.
+        let is_usable = |node: usize| {
+            !self.node_loss.dead.contains(&node)
+                && (!self.options.sites.loses_one_node || self.options.sites.site(node) == site)
+        };
+        while avoids && !is_usable(attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
         if self.trace.prints() {

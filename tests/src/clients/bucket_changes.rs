@@ -4,8 +4,11 @@
 use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response};
 
 use crate::{
-    clients::workload::Call,
-    options::Options,
+    clients::{operator::OTHER, workload::Call},
+    options::{
+        Options,
+        sites::{PLACEMENT, STRONG_PLACEMENT},
+    },
     oracle::{
         CheckResult,
         buckets::{Buckets, RequestedChange},
@@ -26,6 +29,8 @@ pub(crate) struct BucketChanges {
     rng: Rng,
     interval: Option<u64>,
     nodes: usize,
+    /// The placements of new buckets. Empty if they have only an n.
+    placements: &'static [&'static str],
     mark: u32,
     pub(crate) history: Buckets,
 }
@@ -36,6 +41,12 @@ impl BucketChanges {
             rng: Rng::new(options.seed, 0xb0c4),
             interval: options.bucket_interval,
             nodes: options.nodes + options.spare,
+            placements: match options.sites.homes.len() {
+                _ if !options.sites.is_on() => &[],
+                0 => &[PLACEMENT, STRONG_PLACEMENT, OTHER],
+                // If a site dies, the operator moves only these placements to another one.
+                homes => &BUCKETS[..homes],
+            },
             mark: FIRST_MARK,
             history: Buckets::default(),
         }
@@ -56,7 +67,12 @@ impl BucketChanges {
         };
         let change = match kind {
             0..=2 => BucketChange::Create(BucketOptions {
-                n: Some(*self.rng.pick(&[1, 2, 3])),
+                n: self
+                    .placements
+                    .is_empty()
+                    .then(|| *self.rng.pick(&[1, 2, 3])),
+                placement: (!self.placements.is_empty())
+                    .then(|| (*self.rng.pick(self.placements)).to_owned()),
                 mode: Some(*self.rng.pick(&[
                     Mode::Siblings,
                     Mode::Lww,

@@ -20,6 +20,8 @@ use crate::{options::Options, world::rng::Rng};
 const MEMBERS_MIN: usize = 3;
 /// The timeout of the simulated operator's ring requests, in milliseconds.
 const TIMEOUT_MS: u32 = 3_000;
+/// The placement that the operator may add during a run.
+pub(super) const OTHER: &str = "other";
 
 /// Chooses the operator's requests at random.
 #[derive(Debug)]
@@ -144,7 +146,6 @@ impl Operator {
 
     /// Returns a change of a placement, or moves the clients' bucket to another one.
     fn stage_placement(&mut self, config: &ClusterConfig) -> StagedChange {
-        const OTHER: &str = "other";
         let name = *self
             .rng
             .pick(&[PLACEMENT, PLACEMENT, STRONG_PLACEMENT, OTHER, OTHER]);
@@ -263,7 +264,12 @@ impl Operator {
                 .warnings
                 .iter()
                 .any(|warning| warning.contains("fewer nodes"));
-            let is_too_small = self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks));
+            let is_too_small = match &plan.staged[..] {
+                // A dead node must go, even if its site then has fewer nodes than replicas.
+                [only] if self.sites.loses_one_node && only.starts_with("remove") => false,
+                _ if self.sites.loses_one_node && leaves(SITES[0]) > 0 => true,
+                _ => self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks)),
+            };
             let lacks_clocks = self.has_wrong_clock && members < MEMBERS_MIN;
             if is_too_small || lacks_clocks || (members == 1 && !self.is_small) {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));

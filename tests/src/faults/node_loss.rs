@@ -5,7 +5,7 @@
 //! ended. Writes of such a run need two copies and corruption spares the last one,
 //! so all oracles apply in full.
 //!
-//! In a run with sites, a whole site dies instead: see `site_loss`.
+//! In a run with sites, a whole site may die instead: see `site_loss`.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +79,8 @@ impl World {
         if !self.node_loss.dead.is_empty() {
             return;
         }
-        if self.options.sites.is_on() {
+        let sites = &self.options.sites;
+        if sites.is_on() && !sites.loses_one_node {
             return self.lose_some_site();
         }
         let config = self.rings.newest();
@@ -87,11 +88,14 @@ impl World {
         if config.old.iter().chain([&config.ring]).any(is_small) {
             return;
         }
-        let id = *self.node_loss.rng.pick(&config.concerned());
+        let mut candidates = config.concerned();
+        candidates.retain(|id| self.number(*id).is_some_and(|node| sites.site(node) == 0));
+        let id = *self.node_loss.rng.pick(&candidates);
         let Some(node) = self.number(id) else {
             return;
         };
         if self.may_die(node) {
+            self.count_fault("nodes_lost_in_sites", self.options.sites.is_on());
             self.kill_permanently(node);
         } else {
             self.queue

@@ -119,7 +119,9 @@ impl Options {
     /// Adds corruption to some runs in which the ring changes while a node dies or strong keys are contended.
     pub(super) fn with_corrupt_transfers(mut self) -> Self {
         let is_contended = self.ring_interval.is_some() && self.strong.late > 0;
-        let keeps_copies = self.extras == Extras::NONE && self.nodes >= 3 && !self.sites.is_on();
+        let keeps_copies = self.extras == Extras::NONE
+            && self.nodes >= 3
+            && (!self.sites.is_on() || self.sites.loses_one_node);
         if (is_contended || self.loss.is_some())
             && keeps_copies
             && Rng::new(self.seed, 0x0986).chance(400_000)

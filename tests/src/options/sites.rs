@@ -42,6 +42,9 @@ pub struct SiteOptions {
     pub changes_n: bool,
     /// The R and the W of the bucket [`OVERLAP`] at the start, if it exists. Its n is R + W - 1.
     pub overlap: Option<(u8, u8)>,
+    /// True if one node of the first site dies permanently, instead of a whole site. No node leaves that
+    /// site, so it keeps at least three.
+    pub loses_one_node: bool,
 }
 
 impl SiteOptions {
@@ -137,10 +140,9 @@ impl Options {
             // A condition sees only its own site.
             self.workload.conditional = 0;
         }
-        // These would leave a site with fewer nodes than replicas, or ask for an n.
+        // These would leave a site with fewer nodes than replicas.
         self.loss = None;
         self.replaces_in_turn = false;
-        self.bucket_interval = None;
         self.sites = sites;
         self.with_lost_sites(nodes_in).with_overlap()
     }
@@ -159,17 +161,25 @@ impl Options {
     }
 
     /// In half of the runs that have a site with less than half of the nodes, a site dies for good, unless a
-    /// disk loses data.
+    /// disk loses data. In half of the other runs without data loss, one node of a larger site dies.
     fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
         let mut rng = Rng::new(self.seed, 0x0943);
         let is_sound = self.extras == Extras::NONE
             && !self.classes.harm_records()
             && self.strong.corruption == 0;
-        if is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000) {
+        let loses_site =
+            is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000);
+        if is_sound && !loses_site && nodes_in[0] > 3 && rng.chance(500_000) {
+            self.sites.loses_one_node = true;
+            self.workload.w_min = 2;
+        }
+        if loses_site || self.sites.loses_one_node {
             let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
             self.loss = Some(*rng.pick(&[steps, [Loss::AnyTime; 3]].concat()));
             let interval = rng.between(500, 3_000) * MS;
             self.ring_interval.get_or_insert(interval);
+        }
+        if loses_site {
             // Each site has clients, so the lost one has writes to lose. The first of them is never lost.
             self.sites.clients_in = (0..nodes_in.len()).collect();
             self.sites

@@ -42,12 +42,18 @@ pub struct Buckets {
     epoch: u64,
 }
 
-/// Returns what only a client may change of a bucket. The cluster raises the floor by itself.
-fn settings(bucket: &BucketInfo) -> BucketInfo {
-    BucketInfo {
+/// Returns what only a client may change of a bucket. The cluster raises the floor by itself, and ring
+/// changes alter the counts of a placement, and with them the quorums.
+fn settings(bucket: &BucketInfo) -> (BucketInfo, Option<String>) {
+    let mut info = BucketInfo {
         version_floor: None,
         ..bucket.clone()
+    };
+    let placement = info.placed.take().map(|placed| placed.rule.name);
+    if placement.is_some() {
+        [info.n, info.r, info.w, info.pr, info.pw] = [0; 5];
     }
+    (info, placement)
 }
 
 impl Buckets {
@@ -60,8 +66,15 @@ impl Buckets {
     /// Returns the number of bucket changes, including drops, that the members have agreed on.
     #[must_use]
     pub fn changes(&self) -> u64 {
-        let dropped = self.dropped.values().map(BTreeSet::len).sum::<usize>();
-        (self.changed.len() + dropped) as u64
+        self.changed.len() as u64 + self.drops()
+    }
+
+    /// Returns the number of buckets that were dropped.
+    pub(crate) fn drops(&self) -> u64 {
+        self.dropped
+            .values()
+            .map(|epochs| epochs.len() as u64)
+            .sum()
     }
 
     /// Records that a client has requested a bucket change.
@@ -123,8 +136,10 @@ impl Buckets {
         if self.refused.contains(&mark) {
             return fail(format!("{new:?} is what a node said would not be"));
         }
-        if old.is_some_and(|old| old.n != new.n || old.mode != new.mode) {
-            return fail(format!("{old:?} became {new:?}: n and mode are fixed"));
+        if old.is_some_and(|old| (old.n, &old.placed, old.mode) != (new.n, &new.placed, new.mode)) {
+            return fail(format!(
+                "{old:?} became {new:?}: n, placement and mode are fixed"
+            ));
         }
         if let Some(epoch) = self.changed.insert(mark, self.epoch) {
             return fail(format!("{new:?} was agreed on in epoch {epoch} as well"));

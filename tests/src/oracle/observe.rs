@@ -271,8 +271,8 @@ impl World {
                 let ruling = self.swaps.oracle.adopted(config, self.now);
                 self.rule(ruling);
                 self.strong.adopted(config, self.now);
-                // Only ring changes alter the buckets of a run with placements.
-                if !self.options.sites.is_on() {
+                // Otherwise, only ring changes alter the buckets.
+                if !self.options.sites.is_on() || self.options.bucket_interval.is_some() {
                     let ruling = self.bucket_changes.history.adopted(config, self.now);
                     self.rule(ruling);
                 }
