@@ -251,7 +251,7 @@ impl World {
         let is_first_loss = dead.is_empty() && !self.was_damaged_elsewhere(node, key);
         let held = self.copy_on(node, key).map(|record| record.version_set);
         let held = held.unwrap_or_default();
-        // The oracle of bulk loads excuses no corruption, so the repair must find the record at once.
+        // The oracle of bulk loads excuses no missing key, so the repair must find the record at once.
         let is_repairable = !replicas.is_bulk_loaded(key.bucket)
             || replicas.serving(self, key).into_iter().any(|other| {
                 let copy = self.copy_on(other, key).map(|record| record.version_set);

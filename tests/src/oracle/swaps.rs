@@ -14,7 +14,7 @@ use quorate_core::{
 };
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
-    BucketInfo, ErrorCode, Limit, Mode, Request, Response,
+    BucketInfo, ErrorCode, KeyItem, Limit, Mode, Request, Response,
     bulk_load::{KeptContents, contents_name},
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -221,12 +221,20 @@ impl World {
                 }
             }
             (_, Response::Keys(page)) if page.cursor.is_none() => {
-                let loaded = page
-                    .items
-                    .iter()
-                    .filter(|item| item.key != CLIENTS_KEY)
-                    .count();
-                loaded == KEYS.len() || (loaded == 0 && oracle.may_be_empty(known))
+                let mut loaded = page.items.iter().filter(|item| item.key != CLIENTS_KEY);
+                // A listing includes absent keys whose copies are corrupt, and gives them no digest.
+                let first = oracle.since(0).next().map(|bucket| bucket.id);
+                let since = self.rings.adopted_at(known);
+                let is_corrupt = |item: &KeyItem| {
+                    let token = Token::of(TOKEN_SEED, BUCKET, &item.key).get();
+                    let mut damages = self.damages.iter();
+                    item.digest.is_none() && damages.any(|it| it.affects_token(first, token, since))
+                };
+                loaded.clone().count() == KEYS.len()
+                    || oracle.may_be_empty(known)
+                        && loaded.all(|item| {
+                            excuse_if(is_corrupt(item), PROMISE, "an absent key is corrupt")
+                        })
             }
             (Request::Put(write), Response::Written(reply)) if write.bucket == BUCKET => {
                 oracle.has_written = true;
