@@ -53,7 +53,10 @@ use crate::{
         upgrade::Upgrade,
         workload::{Attempt, Call, Heard, Workload},
     },
-    faults::{nemesis::Nemesis, node_loss::NodeLoss},
+    faults::{
+        nemesis::{Corruption, Nemesis},
+        node_loss::NodeLoss,
+    },
     options::Options,
     oracle::sites::SiteOracle,
     oracle::{
@@ -331,6 +334,11 @@ impl World {
         let data = &self.options.data;
         self.history.term_kind = data.indexed.then_some(data.term_kind);
         self.trace.line(0, format_args!("{:?}", self.options));
+        if self.options.bucket_interval.is_some() {
+            // Clients may also change the buckets with which the cluster is founded.
+            let ruling = self.bucket_changes.history.adopted(self.rings.newest(), 0);
+            self.rule(ruling);
+        }
         for node in 0..self.processes.len() {
             self.start(node);
         }
@@ -565,7 +573,13 @@ impl World {
         // avoids a lost site at once.
         let avoids = !self.faulty
             || (self.site_oracle.lost.is_some() && matches!(attempt.call, Call::Operate));
-        while avoids && self.node_loss.dead.contains(&attempt.target) {
+        let site = self.options.sites.site(attempt.target);
+        // A client stays in its site if only one node of it has died.
+        let is_usable = |node: usize| {
+            !self.node_loss.dead.contains(&node)
+                && (!self.options.sites.loses_one_node || self.options.sites.site(node) == site)
+        };
+        while avoids && !is_usable(attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
         if self.trace.prints() {
@@ -703,6 +717,9 @@ impl World {
                 Output::Event(event) => {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
+                    }
+                    if matches!(event, NodeEvent::FallbackUsed { .. }) {
+                        self.maybe_corrupt(Corruption::AnyHint);
                     }
                     self.record_cluster_time(node, &machine, &event);
                     self.check_end(node, &machine, &event);

@@ -271,8 +271,8 @@ impl World {
                 let ruling = self.swaps.oracle.adopted(config, self.now);
                 self.rule(ruling);
                 self.strong.adopted(config, self.now);
-                // Only ring changes alter the buckets of a run with placements.
-                if !self.options.sites.is_on() {
+                // Otherwise, only ring changes alter the buckets.
+                if !self.options.sites.is_on() || self.options.bucket_interval.is_some() {
                     let ruling = self.bucket_changes.history.adopted(config, self.now);
                     self.rule(ruling);
                 }
@@ -534,8 +534,7 @@ impl World {
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_kept(node, index))
-                && !node
-                    .is_some_and(|node| self.excuses_copy(durability::PROMISE, node, key, started))
+                && !node.is_some_and(|node| self.excuses_acknowledged_copy(node, index))
             {
                 missing.push(name.clone());
             }
@@ -555,7 +554,7 @@ impl World {
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
             let excused = not
                 .iter()
-                .filter(|node| self.excuses_copy(durability::PROMISE, **node, key, started));
+                .filter(|node| self.excuses_acknowledged_copy(**node, index));
             if excused.take(lacking).count() == lacking {
                 missing.clear();
             }
