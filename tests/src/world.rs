@@ -66,6 +66,7 @@ use crate::{
             deltas::DeltaCounts,
             digests::DigestCounts,
             hints::{AskedFallbacks, HintCounts},
+            process::Observer,
         },
         ring::Rings,
         session::Session,
@@ -164,6 +165,10 @@ pub struct World {
     pub asked: AskedFallbacks,
     /// The oracle that checks the messages that nodes send to each other.
     pub message_oracle: MessageOracle,
+    /// For each node, what the oracles remember of its current process.
+    pub(crate) observers: Vec<Observer>,
+    /// The nodes that have ever run with a wrong wall clock.
+    pub(crate) wrong_clocks: BTreeSet<usize>,
     /// Backups of data directories, by node.
     pub backups: BTreeMap<usize, Image>,
     /// The result of each attempt by its serial number, if the caller has switched this recording on.
@@ -283,6 +288,8 @@ impl World {
             kept: HintCounts::default(),
             asked: AskedFallbacks::default(),
             message_oracle: MessageOracle::default(),
+            observers: (0..count).map(|_| Observer::default()).collect(),
+            wrong_clocks: BTreeSet::new(),
             backups: BTreeMap::new(),
             heard: None,
             events: None,
@@ -631,6 +638,7 @@ impl World {
         };
         let process = &mut self.processes[node];
         let moment = process.clock.moment(self.now);
+        self.observe_input(node, &input);
         if let Input::Message(from, message) = &input {
             self.record_heard(node, *from, message);
             self.record_received(node, *from, message);
@@ -751,6 +759,8 @@ impl World {
                 if self.check_page_reply(node, config, waiting.attempt.serial, &response) {
                     return;
                 }
+                let ruling = self.observe_response(node, machine, &waiting.attempt, &response);
+                self.rule(ruling);
                 self.check_counted(node, config, &waiting.attempt, &response);
                 self.check_strong_refusal(node, &waiting, &response);
                 // Check availability only if the node has the newest ring: otherwise it does not know the

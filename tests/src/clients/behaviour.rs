@@ -74,7 +74,9 @@ impl World {
             key: read.key,
             seen: &seen,
             shown: shown.as_ref(),
+            collected: self.collected_vectors.get(&read.key),
             answered: reply.answered,
+            fallbacks: reply.fallbacks,
             replicas: u8::try_from(owners).unwrap_or(u8::MAX),
         };
         covers::answered(&answer, self.now)

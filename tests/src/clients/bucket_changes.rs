@@ -46,6 +46,33 @@ impl BucketChanges {
         Some(self.rng.exponential(interval))
     }
 
+    /// Chooses the mode and the quorums of a new bucket.
+    fn some_settings(&mut self, mut options: BucketOptions) -> BucketOptions {
+        let n = *self.rng.pick(&[1, 2, 3]);
+        options.n = Some(n);
+        options.mode =
+            Some(
+                *self
+                    .rng
+                    .pick(&[Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Strong]),
+            );
+        if options.mode != Some(Mode::Strong) {
+            for quorum in [
+                &mut options.r,
+                &mut options.w,
+                &mut options.pr,
+                &mut options.pw,
+            ] {
+                *quorum = self
+                    .rng
+                    .chance(500_000)
+                    .then(|| n.min(*self.rng.pick(&[1, 2, 3])));
+            }
+            options.sloppy = Some(self.rng.chance(700_000));
+        }
+        options
+    }
+
     fn wish(&mut self) -> Request {
         self.mark += 1;
         let kind = self.rng.index(6);
@@ -55,16 +82,7 @@ impl BucketChanges {
             ..BucketOptions::default()
         };
         let change = match kind {
-            0..=2 => BucketChange::Create(BucketOptions {
-                n: Some(*self.rng.pick(&[1, 2, 3])),
-                mode: Some(*self.rng.pick(&[
-                    Mode::Siblings,
-                    Mode::Lww,
-                    Mode::Strong,
-                    Mode::Strong,
-                ])),
-                ..options
-            }),
+            0..=2 => BucketChange::Create(self.some_settings(options)),
             3 => BucketChange::Set(options),
             _ => BucketChange::Drop,
         };

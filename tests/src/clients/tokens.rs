@@ -23,6 +23,8 @@ enum Action {
     Put,
     /// A put on the condition of any version that the key ever had.
     PutIfSaved,
+    /// A put with the context of the first write, which may belong to a dropped bucket.
+    PutWithContext,
     Delete,
     Get,
 }
@@ -62,6 +64,7 @@ impl World {
             Action::Put,
             Action::Put,
             Action::PutIfSaved,
+            Action::PutWithContext,
             Action::Delete,
             Action::Get,
         ]);
@@ -110,6 +113,10 @@ impl World {
         id.mark(&mut write, false);
         let request = match action {
             Action::Put => Request::Put(write),
+            Action::PutWithContext => Request::Put(WriteRequest {
+                context: oracle.first_context(bucket, key),
+                ..write
+            }),
             Action::Delete => Request::Delete(WriteRequest {
                 value: None,
                 ..write

@@ -13,7 +13,7 @@ use quorate_core::{
     storage::{Command, Table, ring::META_VERSION_KEY},
 };
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
-use quorate_wire::MaintenanceRequest;
+use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
 
 use crate::{
     faults::nemesis::Fault,
@@ -177,6 +177,12 @@ impl World {
             }
             Output::Event(NodeEvent::RingChanged { .. }) => {
                 formats::check_definitions(version, machine)
+            }
+            Output::Reply {
+                response: Response::Maintenance(MaintenanceReply::Finalize(_)),
+                ..
+            } if machine.view().config().version < ClusterVersion::NEWEST => {
+                Err("reports an upgrade as finalized that is not".to_owned())
             }
             Output::Store(_)
             | Output::Event(_)

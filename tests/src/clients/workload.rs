@@ -179,7 +179,7 @@ pub struct Workload {
     rng: Rng,
     /// If set, all operations use this key.
     aim: Option<u32>,
-    /// The random stream that chooses the quorum settings (`sloppy`, `pw`) of each write.
+    /// The random stream that chooses the quorum settings (`sloppy`, `pr`, `pw`) of each request.
     demands: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
     behaviour: Rng,
@@ -299,7 +299,11 @@ impl Workload {
                 None
             };
             let read = session.read(key, r.unwrap_or(R_DEFAULT), now);
-            let attempt = self.get(client, read, r);
+            let pr = self.primaries(read.r);
+            let mut attempt = self.get(client, read, r);
+            if let Request::Get(get) = &mut attempt.request {
+                get.pr = pr;
+            }
             let attempt = self.at_usual_node(attempt);
             return self.within_session(attempt);
         }
@@ -314,7 +318,8 @@ impl Workload {
         self.retarget(attempt, target)
     }
 
-    /// Sometimes adds to a get the latest context that its client has for the key.
+    /// Sometimes adds to a get the latest context that its client has for the key, and that of another client
+    /// whose session it continues.
     fn within_session(&mut self, attempt: Attempt) -> Attempt {
         let Call::Read(read) = &attempt.call else {
             return attempt;
@@ -322,17 +327,22 @@ impl Workload {
         if self.options.sessions == 0 || !self.behaviour.chance(self.options.sessions) {
             return attempt;
         }
-        match self.contexts[attempt.client].get(&read.key).cloned() {
-            Some(seen) => self.having_seen(attempt, &seen),
-            None => attempt,
-        }
+        let clients = [
+            attempt.client,
+            self.behaviour.index(2 * self.contexts.len()),
+        ];
+        let contexts = clients.map(|client| self.contexts.get(client)?.get(&read.key).cloned());
+        contexts
+            .iter()
+            .flatten()
+            .fold(attempt, |attempt, seen| self.having_seen(attempt, seen))
     }
 
     /// Adds a context to a get.
     pub fn having_seen(&mut self, mut attempt: Attempt, seen: &Seen) -> Attempt {
         if let Request::Get(get) = &mut attempt.request {
-            get.seen = vec![seen.context.clone()];
-            self.counts.sessions += 1;
+            self.counts.sessions += u64::from(get.seen.is_empty());
+            get.seen.push(seen.context.clone());
             self.waiting.insert(attempt.serial, attempt.clone());
         }
         attempt
@@ -423,10 +433,14 @@ impl Workload {
     /// Chooses whether fallbacks are allowed, and how many replicas must hold the write themselves.
     fn demand(&mut self, op: &mut Op) {
         op.sloppy = self.sloppy && !self.demands.chance(self.options.strict);
-        if self.demands.chance(self.options.primary) {
-            let pw = self.demands.between(1, u64::from(op.w));
-            op.pw = u8::try_from(pw).expect("between two bytes");
-        }
+        op.pw = self.primaries(op.w).unwrap_or(op.pw);
+    }
+
+    /// Sometimes returns a PR or PW for this R or W.
+    fn primaries(&mut self, quorum: u8) -> Option<u8> {
+        self.demands.chance(self.options.primary).then(|| {
+            u8::try_from(self.demands.between(1, quorum.into())).expect("between two bytes")
+        })
     }
 
     /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.

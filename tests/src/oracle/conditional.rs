@@ -8,17 +8,38 @@
 //! A refusal is certain (the outcome oracle checks that) and needs a reason. `if-absent` is never
 //! refused for a key that nobody wrote, and `if-match` never if its author had seen every write.
 //!
-//! Only writes that were sent once are checked: a retry may meet the first attempt.
+//! These checks skip retries, which may meet their first attempt. But no attempt, with any quorum, may pass
+//! its condition beside a value that its own coordinator holds.
 
-use quorate_wire::{Condition, ErrorCode};
+use quorate_wire::{Condition, ErrorCode, WriteReply};
 
 use super::{
     Broken, CheckResult, Listing, excuse_if, expiry,
+    phantom::created_value,
     session::{MOOT, Session},
 };
-use crate::clients::history::{History, OpIndex, index_of};
+use crate::clients::history::{History, Op, OpIndex, index_of};
 
 const PROMISE: &str = "conditional writes (P6)";
+
+/// Checks that a conditional put has left no other value on its coordinator, unless that can expire.
+pub(super) fn acknowledged(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
+    let mut lasting = reply
+        .siblings
+        .iter()
+        .filter(|other| other.expires_at_ms.is_none());
+    if op.condition != Condition::None
+        && created_value(reply).is_some()
+        && let Some(other) = lasting.find(|other| other.value.is_some())
+    {
+        let detail = format!(
+            "{:?} has passed on key {} beside {}",
+            op.condition, op.key, other.dot
+        );
+        return Err(Broken::new(PROMISE, at, detail));
+    }
+    Ok(())
+}
 
 /// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.

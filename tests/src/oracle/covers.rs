@@ -3,11 +3,12 @@
 //!
 //! The oracle checks that the answer's version vector covers the version vectors of these contexts. There
 //! is one exception if every replica has answered: garbage collection may have removed the key, or
-//! compacted its version vector to the newest entries of each node.
+//! compacted its version vector to the newest entries of each node. Nodes cannot tell that from a write which
+//! no replica has yet, or has any more. That known bug is counted as an excuse.
 
 use quorate_core::model::versions::{Actor, VersionVector};
 
-use super::{Broken, CheckResult};
+use super::{Broken, CheckResult, excuse_if};
 
 const PROMISE: &str = "sessions (P3)";
 
@@ -20,8 +21,12 @@ pub struct SessionAnswer<'a> {
     pub seen: &'a VersionVector,
     /// The version vector of the answer's context; `None` if the answer has no context.
     pub shown: Option<&'a VersionVector>,
-    /// The number of replicas that answered the read.
+    /// The merged version vectors of the key's garbage-collected states.
+    pub collected: Option<&'a VersionVector>,
+    /// The number of nodes that answered the read.
     pub answered: u8,
+    /// How many of these count as fallbacks.
+    pub fallbacks: u8,
     /// The number of replicas of the key.
     pub replicas: u8,
 }
@@ -35,9 +40,13 @@ pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> CheckResult {
             let later = |actor: Actor| all && actor.epoch < shown.highest(actor.uuid).0;
             seen.all(|(actor, n)| n <= shown.get(actor) || later(actor))
         }
-        None => answer.seen.is_empty() || all,
+        None => answer.seen.is_empty() || answer.replicas + answer.fallbacks <= answer.answered,
     };
+    let known = [answer.shown, answer.collected];
+    let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
+    let reason = "no replica has a session's write, which is taken for collected";
     if holds {
+        excuse_if(!answer.seen.iter().all(is_known), PROMISE, reason);
         return Ok(());
     }
     let detail = format!(

@@ -4,10 +4,23 @@
 //!
 //! The same holds when a version vector is compacted: no version may be live that only the dropped entries
 //! cover.
+//!
+//! A collection also needs a stable ring and the confirmation of every member, and a tombstone must have
+//! reached `tombstone_age`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::model::versions::{Dot, VersionSet, VersionVector};
+use quorate_core::{
+    message::{
+        Message, RpcId,
+        gc::{GcMessage, GcReadiness},
+    },
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{Dot, VersionSet, VersionVector},
+    },
+};
+use quorate_ring::{ClusterConfig, NodeId, Phase};
 
 use super::{Broken, CheckResult};
 
@@ -79,5 +92,66 @@ pub fn is_not_back(
             let detail = format!("{dot:?} of key {key} was collected, and {holder} holds it live");
             Err(Broken::new(PROMISE, at, detail))
         }
+    }
+}
+
+/// The fences that one process has requested, each identified by its slot and GC epoch.
+#[derive(Debug, Default)]
+pub(super) struct Fences {
+    requested: BTreeMap<RpcId, (u8, GcEpoch)>,
+    confirmed: BTreeSet<(u8, GcEpoch, NodeId)>,
+}
+
+impl Fences {
+    pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
+        if let Message::Gc {
+            id,
+            body: GcMessage::Fenced {
+                readiness: GcReadiness::Good,
+            },
+        } = message
+            && let Some(&(slot, gc_epoch)) = self.requested.get(id)
+        {
+            self.confirmed.insert((slot, gc_epoch, from));
+        }
+    }
+
+    /// Checks that the node `me` commits a collection only after all other members have confirmed its fence.
+    pub(super) fn check_sent(
+        &mut self,
+        me: NodeId,
+        config: &ClusterConfig,
+        message: &Message,
+        at: u64,
+    ) -> CheckResult {
+        let Message::Gc { id, body } = message else {
+            return Ok(());
+        };
+        if let GcMessage::Fence { slot, gc_epoch, .. } = *body {
+            self.requested.insert(*id, (slot, gc_epoch));
+        } else if let GcMessage::Commit {
+            epoch,
+            slot,
+            gc_epoch,
+            ..
+        } = *body
+            && epoch == config.epoch
+        {
+            let mut others = config
+                .ring
+                .members()
+                .iter()
+                .filter(|member| member.id != me);
+            let missing =
+                others.find(|member| !self.confirmed.contains(&(slot, gc_epoch, member.id)));
+            if missing.is_some() || config.phase != Phase::Stable {
+                let detail = format!(
+                    "slot {slot} is collected in phase {:?}, unconfirmed by {missing:?}",
+                    config.phase
+                );
+                return Err(Broken::new(PROMISE, at, detail));
+            }
+        }
+        Ok(())
     }
 }

@@ -621,10 +621,11 @@ impl World {
         if !all.contains(&node) {
             return None;
         }
-        if let Call::Read(read) = &attempt.call {
+        if let (Call::Read(read), Request::Get(get)) = (&attempt.call, &attempt.request) {
+            let owners = self.layout.owners[index_of(key)].len();
             let needed = Count {
-                nodes: usize::from(read.r).min(self.layout.owners[index_of(key)].len()),
-                replicas: 1,
+                nodes: owners.min(read.r.into()),
+                replicas: owners.min(get.pr.unwrap_or(0).into()).max(1),
             };
             return Some((self.readers(node, read, began, since), needed));
         }

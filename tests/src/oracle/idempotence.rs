@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, WriteReply};
 
 use super::{Broken, CheckResult, Listing, excuse_if};
 use crate::clients::history::{History, OpIndex, Reuse, index_of};
@@ -28,6 +28,24 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> C
     }
     let detail = format!("{index:?} is refused as a reused id, and nobody reused it");
     Err(Broken::new(PROMISE, at, detail))
+}
+
+/// Checks that a coordinator which holds a value does not take another write with its id for a retry.
+pub(super) fn reused_beside_original(
+    history: &History,
+    index: OpIndex,
+    reply: &WriteReply,
+    at: u64,
+) -> CheckResult {
+    let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
+    if history.op(index).reuse == Reuse::Tried
+        && values.any(|version| history.find(&version.op_id) == Some(index))
+    {
+        let detail =
+            format!("another write is acknowledged as a retry of {index:?}, which is still live");
+        return Err(Broken::new(PROMISE, at, detail));
+    }
+    Ok(())
 }
 
 /// Checks the case that a different write was acknowledged under the operation id of an earlier one, which

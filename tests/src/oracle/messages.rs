@@ -33,7 +33,10 @@ use crate::{
         workload::{Attempt, Call},
     },
     options::Extras,
-    oracle::{CheckResult, age, excuse_if, handover, outside, rebuilt, receipts, votes::Votes},
+    oracle::{
+        CheckResult, age, excuse_if, handover, observe::process::Observer, outside, rebuilt,
+        receipts, votes::Votes,
+    },
     world::{World, rng::nanos},
 };
 
@@ -124,6 +127,7 @@ impl World {
             ..Life::default()
         };
         self.message_oracle.lives.insert(node, life);
+        self.observers[node] = Observer::default();
     }
 
     /// Records a message that a node receives.
@@ -225,6 +229,8 @@ impl World {
     ) {
         self.check_said(from, machine, to, &message);
         let ruling = self.check_crossing(from, machine, to, &message);
+        self.rule(ruling);
+        let ruling = self.observe_message(from, machine, to, &message);
         self.rule(ruling);
         self.send(from, to, class, message);
     }

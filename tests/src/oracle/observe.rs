@@ -8,6 +8,7 @@ pub mod digests;
 mod gc;
 pub mod hints;
 mod moved;
+pub(crate) mod process;
 mod time;
 
 use std::{rc::Rc, sync::Arc};
@@ -100,6 +101,7 @@ impl World {
                 ..
             } => {
                 if let (Some(stamp), Some(index)) = (stamp, self.history.find_number(op.id)) {
+                    self.rule(self.check_stamp_order(node, index, *stamp));
                     self.check_stamp(index, *stamp);
                 }
                 self.check_minted(node, &key.key, *dot, *op);
@@ -368,7 +370,8 @@ impl World {
                 Response::Error(_),
             )
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
-            (Call::Reuse(index), Response::Written(_)) => {
+            (Call::Reuse(index), Response::Written(reply)) => {
+                idempotence::reused_beside_original(&self.history, *index, reply, self.now)?;
                 let is_disturbed = self.is_disturbed(node, self.history.op(*index));
                 idempotence::reused(&self.history, *index, is_disturbed, self.now)?;
                 Ok(None)
@@ -377,6 +380,8 @@ impl World {
                 let listing = self.listing(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
+                self.check_assigned_expiry(self.history.op(*index), reply)?;
+                conditional::acknowledged(self.history.op(*index), reply, self.now)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
                 sizes::acknowledged(self.history.op(*index), reply, bytes_max, self.now)?;
                 Ok(self.seen(&listing, Some(&reply.context)))

@@ -3,7 +3,7 @@
 //!
 //! Failed attempts count as well: their outcome is unknown, so they may have been applied.
 
-use quorate_wire::Version;
+use quorate_wire::{Version, WriteReply};
 
 use super::{Broken, CheckResult};
 use crate::clients::history::{History, OpIndex, Reuse};
@@ -57,4 +57,13 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
         return Err(Broken::new(PROMISE, at, detail));
     }
     Ok(())
+}
+
+/// Returns the value that a put has just created, which is the only one that its response does not echo. The
+/// response then lists the state in which the coordinator created that version.
+pub(super) fn created_value(reply: &WriteReply) -> Option<&Version> {
+    reply
+        .siblings
+        .iter()
+        .find(|version| version.value.is_none() && !version.tombstone)
 }

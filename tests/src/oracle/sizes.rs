@@ -4,19 +4,16 @@
 //! list the state in which the coordinator created the version.
 
 use bytes::Bytes;
-use quorate_wire::{Version, WriteReply};
+use quorate_wire::WriteReply;
 
-use super::{Broken, CheckResult};
+use super::{Broken, CheckResult, phantom::created_value};
 use crate::clients::history::Op;
 
 /// Checks that an acknowledged write has not taken its key beyond the limit of bytes.
 pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> CheckResult {
-    // A sibling without a value is the one that this request has just created: answers do not echo the
-    // written value.
-    let is_new = |version: &Version| version.value.is_none() && !version.tombstone;
     // Check only writes that added a sibling without a context. A write with a context may remove as many
     // bytes as it adds.
-    if op.seen.is_some() || !reply.siblings.iter().any(is_new) {
+    if op.seen.is_some() || created_value(reply).is_none() {
         return Ok(());
     }
     // Values with a ttl do not count, because the coordinator may have considered them expired.

@@ -5,16 +5,34 @@
 //! - A stamp is not older than its write, whatever the client's clock shows.
 //! - A library's delayed write does not overtake an acknowledged one that was first sent after it.
 //!
-//! The last three are checked only for nodes that know the right time.
+//! The last three are checked only for nodes that know the right time. Two rules depend on how a write has
+//! reached its coordinator:
+//!
+//! - A prompt first attempt gets a stamp above that on the coordinator's disk.
+//! - A library's retried or delayed write keeps the stamp of its date, unless its context is later.
 
-use quorate_core::model::versions::Stamp;
+use std::collections::BTreeMap;
+
+use quorate_core::{
+    message::Message,
+    model::versions::{ContextKey, Stamp},
+    node::Node,
+};
+use quorate_wire::{IdParts, Request};
 
 use super::{Broken, CheckResult};
-use crate::clients::history::{History, OpIndex, OpStatus, Reuse, index_of};
+use crate::{
+    clients::history::{History, OpIndex, OpStatus, Reuse, index_of},
+    process::{CLUSTER, CONTEXT_SECRET, Input},
+    world::World,
+};
 
 const PROMISE: &str = "stamps (P1)";
 /// A write counts as delayed if a node starts to execute it this many nanoseconds after the client sent it.
-const PROMPT: u64 = 250_000_000;
+const PROMPT: u64 = PROMPT_MS * 1_000_000;
+pub(super) const PROMPT_MS: u64 = 250;
+/// A replica that cannot create a version within this many nanoseconds may forward the write, and retry it.
+const FORWARDS_AFTER: u64 = 90_000_000;
 /// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
 /// of its request for their time.
 const LATE: u64 = 2_000_000_000;
@@ -126,5 +144,135 @@ impl Stamps {
             return Err(Broken::new(PROMISE, at, detail));
         }
         Ok(())
+    }
+}
+
+/// How the attempts of a write have reached one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// One prompt attempt, from the client to a replica that has no reason to forward it.
+    First,
+    /// Only attempts that are marked as resent, or are late by the node's time.
+    Repeated,
+    Other,
+}
+
+pub(super) type Arrivals = BTreeMap<OpIndex, Arrival>;
+
+/// Returns the date that a library has put into an operation id, in Unix milliseconds.
+pub(super) fn date_ms(op_id: u128) -> Option<u64> {
+    let IdParts::Numbered { date_ms, .. } = IdParts::of(op_id) else {
+        return None;
+    };
+    (date_ms != 0).then_some(date_ms)
+}
+
+impl World {
+    /// Records the writes in an input.
+    pub(super) fn record_arrivals(&mut self, node: usize, machine: &Node, input: &Input) {
+        let (writes, is_direct) = if let Input::Request(attempt) = input {
+            if let Request::Put(write) | Request::Delete(write) = &attempt.request {
+                (std::slice::from_ref(write), true)
+            } else if let Request::Page(page) = &attempt.request {
+                (&page.writes[..], false)
+            } else {
+                return;
+            }
+        } else if let Input::Message(_, message) = input
+            && let Message::Forward(forward) = &**message
+        {
+            (std::slice::from_ref(&forward.write), false)
+        } else {
+            return;
+        };
+        let process = &self.processes[node];
+        let time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        // If the node's time is off, its correction can make a waiting write late.
+        let coordinates = is_direct
+            && time_ms.is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < PROMPT_MS / 10)
+            && !process.is_low
+            && self.options.has_usual_limits()
+            && machine.view().config().epoch == self.rings.newest().epoch;
+        for write in writes {
+            let Some(index) = self.history.find(&write.op_id) else {
+                continue;
+            };
+            let op = self.history.op(index);
+            let sent_ms = write.op_id[..]
+                .try_into()
+                .ok()
+                .map(u128::from_be_bytes)
+                .and_then(date_ms);
+            let age_ms = time_ms
+                .zip(sent_ms)
+                .map_or(0, |(now, sent)| now.saturating_sub(sent));
+            let arrival = if sent_ms.is_some() && (write.resent || PROMPT_MS < age_ms) {
+                Arrival::Repeated
+            } else if coordinates
+                && age_ms < PROMPT_MS / 2
+                && self.layout.owners[index_of(op.key)].contains(&node)
+            {
+                Arrival::First
+            } else {
+                Arrival::Other
+            };
+            let known = self.observers[node]
+                .arrivals
+                .entry(index)
+                .or_insert(arrival);
+            if *known != arrival {
+                *known = Arrival::Other;
+            }
+        }
+    }
+
+    /// Checks a new stamp against the way in which its write has arrived.
+    pub(super) fn check_stamp_order(
+        &self,
+        node: usize,
+        index: OpIndex,
+        stamp: Stamp,
+    ) -> CheckResult {
+        let op = self.history.op(index);
+        let arrival = self.observers[node]
+            .arrivals
+            .get(&index)
+            .filter(|_| op.reuse == Reuse::No);
+        let violated = match arrival {
+            Some(Arrival::First)
+                if op.attempts == 1
+                    && self.now < op.started + FORWARDS_AFTER
+                    && self.rings.is_stable()
+                    && self.rings.since(op.started).count() == 1
+                    && !self.is_damaged(node, op.key, op.started) =>
+            {
+                let collected = self
+                    .session
+                    .latest
+                    .as_ref()
+                    .and_then(|latest| latest.forgotten(op.key));
+                let held = self
+                    .record(node, op.key)
+                    .and_then(|record| record.version_set.stamp());
+                held.filter(|held| stamp <= *held && collected < Some(*held))
+            }
+            Some(Arrival::Repeated) => {
+                let key = &self.layout.record_keys[index_of(op.key)];
+                let secret = ContextKey::new(CONTEXT_SECRET);
+                let seen = op
+                    .seen
+                    .as_ref()
+                    .and_then(|seen| secret.open(CLUSTER, key, &seen.context).ok()?.stamp);
+                let original = op.id.and_then(|id| date_ms(id.id)).map(Stamp::at_ms);
+                original.filter(|original| *original < stamp && seen.map(Stamp::next) < Some(stamp))
+            }
+            Some(Arrival::First | Arrival::Other) | None => None,
+        };
+        violated.map_or(Ok(()), |bound| {
+            let detail = format!(
+                "{index:?} has arrived as {arrival:?}, and is stamped {stamp} despite {bound}"
+            );
+            Err(Broken::new(PROMISE, self.now, detail))
+        })
     }
 }

@@ -58,6 +58,8 @@ pub(crate) struct Tokens {
     buckets: BTreeMap<BucketId, (&'static str, RingEpoch)>,
     requests: Vec<Sent>,
     given: BTreeMap<(&'static str, &'static str), Vec<Given>>,
+    /// For each bucket name and key, the context of the first write and the creation of its bucket.
+    contexts: BTreeMap<(&'static str, &'static str), (RingEpoch, Bytes)>,
 }
 
 impl Tokens {
@@ -171,6 +173,29 @@ impl Tokens {
         Ok(())
     }
 
+    /// Returns the context of the first acknowledged write to a key.
+    pub(crate) fn first_context(&self, bucket: &'static str, key: &'static str) -> Option<Bytes> {
+        Some(self.contexts.get(&(bucket, key))?.1.clone())
+    }
+
+    /// Checks that only the bucket which has issued that context acknowledges a write with it.
+    fn check_context(
+        &mut self,
+        sent: Sent,
+        has_context: bool,
+        new: (RingEpoch, Bytes),
+        at: u64,
+    ) -> CheckResult {
+        let created = new.0;
+        let (issuer, _) = self.contexts.entry((sent.bucket, sent.key)).or_insert(new);
+        if has_context && *issuer != created {
+            let detail =
+                format!("{sent:?} was accepted with a context of the bucket of epoch {issuer}");
+            return Err(Broken::new(GONE, at, detail));
+        }
+        Ok(())
+    }
+
     fn writer_of(&self, value: &Bytes) -> Option<&Sent> {
         let number: usize = std::str::from_utf8(value).ok()?.parse().ok()?;
         self.requests.get(number)
@@ -192,6 +217,12 @@ impl World {
         {
             let created = oracle.answering(sent, &reply.context, self.deaths, self.now)?;
             oracle.requests[number].written_in = Some(created);
+            oracle.check_context(
+                sent,
+                write.context.is_some(),
+                (created, reply.context.clone()),
+                self.now,
+            )?;
             if let Some(version) = reply.version {
                 oracle.check_version(
                     sent,

@@ -10,8 +10,8 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Broken, CheckResult, excuse_if, gc, gc::Collected},
-    world::{Event, World},
+    oracle::{Broken, CheckResult, clocks::BEHIND_MAX_MS, excuse_if, gc, gc::Collected},
+    world::{Event, World, rng::nanos},
 };
 
 impl World {
@@ -57,6 +57,7 @@ impl World {
         };
         let first = self.checked_collections.insert((number, gc_epoch, gone));
         let ruling = collected.is_dead().and_then(|()| {
+            self.check_tombstone_age(&collected)?;
             self.check_disks(&collected)?;
             if first {
                 self.check_messages(&collected, gc_epoch)?;
@@ -107,13 +108,40 @@ impl World {
         dropped.map(|(_, index)| *index).collect()
     }
 
+    /// Checks that a tombstone outlives its writes by `tombstone_age`. Only correct clocks guarantee that,
+    /// because a node without cluster time dates a write by its own clock.
+    fn check_tombstone_age(&self, collected: &Collected<'_>) -> CheckResult {
+        let age =
+            nanos(self.options.limits.tombstone_age).saturating_sub(BEHIND_MAX_MS * 1_000_000);
+        let mut writes = collected
+            .state
+            .siblings()
+            .filter_map(|(_, version)| self.history.find_number(version.op.id));
+        if collected.gone
+            && self.wrong_clocks.is_empty()
+            && let Some(young) =
+                writes.find(|write| self.now - self.history.op(*write).started < age)
+        {
+            let detail = format!(
+                "{young:?} of key {} is collected before tombstone_age",
+                collected.key
+            );
+            return Err(Broken::new(gc::PROMISE, self.now, detail));
+        }
+        Ok(())
+    }
+
     fn check_disks(&self, collected: &Collected<'_>) -> CheckResult {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
-            let Some(record) = self.record(node, collected.key) else {
-                continue;
-            };
-            let ruling = collected.is_nowhere(&record.version_set, &self.processes[node].name);
+            let hints = self
+                .hints_of(node, collected.key)
+                .filter_map(|hint| self.decode(collected.key, &hint));
+            let ruling = hints
+                .chain(self.record(node, collected.key))
+                .try_for_each(|record| {
+                    collected.is_nowhere(&record.version_set, &self.processes[node].name)
+                });
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
             // about to be set aside: other nodes refuse their records.
             let outside = ring.member(self.processes[node].id).is_none();

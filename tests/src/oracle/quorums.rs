@@ -1,0 +1,487 @@
+//! P1, P3: a coordinator responds only when it has the quorum that the request or its bucket asks for.
+//!
+//! A short quorum rarely causes a stale read, so this oracle counts the nodes behind every successful get,
+//! put and delete of a bucket with tunable quorums. It uses the coordinator's ring, but not its arithmetic.
+//!
+//! - A read has R responses, PR of them from primaries. A corrupt or suspect record is no primary's response.
+//! - A write has W copies, PW of them on primaries, in both rings of a ring change. It is sent to all
+//!   replicas in the coordinator's site.
+//! - Fallbacks count only in a sloppy quorum, and only if the response reports them.
+//! - A conditional write, and a strict majority write with last-write-wins, first reads a majority.
+//!
+//! Messages are matched to requests by token and time. Concurrent requests can hide a violation, but cannot
+//! cause one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::buckets::Bucket,
+    message::{Message, ReplicaState, RpcId, hint::HintMessage},
+    node::Node,
+};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
+use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
+
+use super::{Broken, CheckResult, excuse_if};
+use crate::{
+    clients::workload::{Attempt, Call},
+    process::Input,
+    world::{World, layout::TOKEN_SEED},
+};
+
+const PROMISE: &str = "quorums (P1, P3)";
+
+/// The recipient of a coordinator's response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    /// The attempt with this serial number.
+    Client(u64),
+    Forwarder(NodeId, RpcId),
+}
+
+/// The quorum that a request asks for.
+#[derive(Debug)]
+struct Demand {
+    arrived: u64,
+    epoch: RingEpoch,
+    bucket: Bucket,
+    token: Token,
+    /// R or W, if the request overrides the bucket's setting.
+    total: Option<u8>,
+    /// PR or PW, likewise.
+    primaries: Option<u8>,
+    is_sloppy: bool,
+    asks_all_sites: bool,
+    has_condition: bool,
+    /// `None` for a read.
+    op_id: Option<Bytes>,
+}
+
+/// The replicas of a key in one site and ring, and how many of them a request needs.
+#[derive(Debug)]
+struct Group<'a> {
+    owners: SiteOwners<'a>,
+    total: usize,
+    primaries: usize,
+}
+
+/// The latest messages that a node has exchanged with one peer about one token.
+#[derive(Clone, Copy, Debug, Default)]
+struct Contact {
+    /// When the node sent a read that the peer has answered with a record or with its hints.
+    read: Option<u64>,
+    /// The same, if the response counts as a primary's.
+    read_as_primary: Option<u64>,
+    replicated: Option<u64>,
+}
+
+/// The requests that one process coordinates, and the messages that it has exchanged for them.
+#[derive(Debug, Default)]
+pub(super) struct Coordinator {
+    open: BTreeMap<Origin, Demand>,
+    /// The token and the time of each read that was sent to a peer.
+    reads: BTreeMap<RpcId, (u64, u64)>,
+    contacts: BTreeMap<u64, BTreeMap<NodeId, Contact>>,
+    /// The epoch before the current input. `None` if that input is another coordinator's response.
+    epoch: Option<RingEpoch>,
+}
+
+impl Demand {
+    fn new(machine: &Node, bucket: &str, key: &Bytes, now: u64) -> Option<Self> {
+        let bucket = machine.view().find_bucket(bucket)?;
+        (bucket.info.mode != Mode::Strong).then(|| Self {
+            arrived: now,
+            epoch: machine.view().config().epoch,
+            token: Token::of(TOKEN_SEED, &bucket.info.name, key),
+            total: None,
+            primaries: None,
+            is_sloppy: bucket.info.sloppy,
+            asks_all_sites: false,
+            has_condition: false,
+            op_id: None,
+            bucket,
+        })
+    }
+
+    fn of_write(machine: &Node, write: &WriteRequest, now: u64) -> Option<Self> {
+        let defaults = Self::new(machine, &write.bucket, &write.key, now)?;
+        Some(Self {
+            total: write.w,
+            primaries: write.pw,
+            is_sloppy: write.sloppy.unwrap_or(defaults.is_sloppy),
+            asks_all_sites: write.sites == Some(Sites::All),
+            has_condition: write.condition != Condition::None,
+            op_id: Some(write.op_id.clone()),
+            ..defaults
+        })
+    }
+
+    fn of_request(machine: &Node, request: &Request, now: u64) -> Option<Self> {
+        if let Request::Put(write) | Request::Delete(write) = request {
+            return Self::of_write(machine, write, now);
+        }
+        let Request::Get(get) = request else {
+            return None;
+        };
+        Some(Self {
+            total: get.r,
+            primaries: get.pr,
+            asks_all_sites: get.sites == Some(Sites::All),
+            ..Self::new(machine, &get.bucket, &get.key, now)?
+        })
+    }
+
+    /// Returns the groups for a client in `site`: those of the ring that serves reads, and those of the other
+    /// ring of a ring change.
+    fn groups<'a>(&self, config: &'a ClusterConfig, site: &str) -> [Vec<Group<'a>>; 2] {
+        let new = self.groups_in(&config.ring, site, true);
+        match (config.phase, &config.old) {
+            (Phase::Moving, Some(old)) => [self.groups_in(old, site, true), new],
+            (Phase::Switched, Some(old)) => [new, self.groups_in(old, site, false)],
+            _ => [new, Vec::new()],
+        }
+    }
+
+    /// Of a setting for another N, the oracle knows only that a majority stays one. Even that is unknown for
+    /// a ring whose settings are not `current` any more.
+    fn groups_in<'a>(&self, ring: &'a Ring, site: &str, current: bool) -> Vec<Group<'a>> {
+        let info = &self.bucket.info;
+        let partition = ring.partitions().of(self.token);
+        let serving = ring.serving(partition, info.placement(), site);
+        let (total, primaries) = if self.op_id.is_some() {
+            (info.w, info.pw)
+        } else {
+            (info.r, info.pr)
+        };
+        let group = |owners: SiteOwners<'a>| {
+            let needed = |requested: Option<u8>, setting: u8| {
+                let inherited = if owners.replicas == info.n {
+                    setting
+                } else if current && setting > info.n / 2 {
+                    owners.replicas / 2 + 1
+                } else {
+                    setting.min(1)
+                };
+                owners
+                    .nodes
+                    .len()
+                    .min(requested.unwrap_or(inherited).into())
+            };
+            let primaries = needed(self.primaries, primaries);
+            Group {
+                owners,
+                total: needed(self.total, total).max(primaries),
+                primaries,
+            }
+        };
+        ring.site_owners(partition, info.placement())
+            .filter(|owners| self.asks_all_sites || Some(*owners) == serving)
+            .map(group)
+            .collect()
+    }
+}
+
+impl Group<'_> {
+    /// Checks the quorum, given the nodes that count as `primaries` if they are replicas. Of `all` nodes that
+    /// took part, at most `fallbacks` others count.
+    fn check(&self, primaries: &BTreeSet<NodeId>, all: usize, fallbacks: u8) -> Result<(), String> {
+        let counted = self
+            .owners
+            .nodes
+            .iter()
+            .filter(|node| primaries.contains(node))
+            .count();
+        let total = all.min(counted + usize::from(fallbacks));
+        if self.primaries <= counted && self.total <= total {
+            return Ok(());
+        }
+        Err(format!(
+            "has {total} nodes, {counted} of them primaries, but needs {self:?}"
+        ))
+    }
+}
+
+impl Coordinator {
+    pub(super) fn record_input(&mut self, machine: &Node, input: &Input, now: u64) {
+        self.epoch = Some(machine.view().config().epoch);
+        if let Input::Message(from, message) = input {
+            self.record_received(machine, *from, message, now);
+        } else if let Input::Request(attempt) = input
+            && let Some(demand) = Demand::of_request(machine, &attempt.request, now)
+        {
+            self.open
+                .entry(Origin::Client(attempt.serial))
+                .or_insert(demand);
+        }
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "no other message belongs to a quorum"
+    )]
+    fn record_received(&mut self, machine: &Node, from: NodeId, message: &Message, now: u64) {
+        match message {
+            Message::Forward(forward) => {
+                if let Some(demand) = Demand::of_write(machine, &forward.write, now) {
+                    self.open
+                        .entry(Origin::Forwarder(from, forward.id))
+                        .or_insert(demand);
+                }
+            }
+            Message::Forwarded { .. } => self.epoch = None,
+            Message::Fetched { id, reply } if reply.state != ReplicaState::Unreadable => {
+                self.record_response(from, *id, !reply.suspect);
+            }
+            Message::Hint {
+                id,
+                body: HintMessage::Held(_),
+            } => self.record_response(from, *id, false),
+            _ => {}
+        }
+    }
+
+    fn record_response(&mut self, from: NodeId, id: RpcId, is_primary: bool) {
+        if let Some(&(token, sent)) = self.reads.get(&id) {
+            let contact = self.contact(token, from);
+            contact.read = contact.read.max(Some(sent));
+            contact.read_as_primary = contact.read_as_primary.max(is_primary.then_some(sent));
+        }
+    }
+
+    fn record_sent(&mut self, to: NodeId, message: &Message, now: u64) {
+        if let Message::Fetch { id, request, .. } = message {
+            self.reads.insert(*id, (request.key.token, now));
+        } else if let Message::Hint {
+            id,
+            body: HintMessage::Ask(request),
+        } = message
+        {
+            self.reads.insert(*id, (request.key.token, now));
+        } else if let Message::Replicate { key, .. } = message {
+            self.contact(key.token, to).replicated = Some(now);
+        }
+    }
+
+    fn contact(&mut self, token: u64, peer: NodeId) -> &mut Contact {
+        self.contacts
+            .entry(token)
+            .or_default()
+            .entry(peer)
+            .or_default()
+    }
+
+    /// Ends a request. Returns it if this node has coordinated it, under a known ring and known settings.
+    fn close(&mut self, machine: &Node, origin: Origin) -> Option<Demand> {
+        let demand = self.open.remove(&origin)?;
+        let bucket = machine.view().find_bucket(&demand.bucket.info.name)?;
+        let is_same = bucket.id == demand.bucket.id && bucket.info == demand.bucket.info;
+        (is_same && self.epoch == Some(machine.view().config().epoch)).then_some(demand)
+    }
+}
+
+impl World {
+    /// Records a message that a node sends, and checks it if it acknowledges a forwarded write.
+    pub(super) fn check_forwarded_quorum(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        to: NodeId,
+        message: &Message,
+    ) -> CheckResult {
+        let coordinator = &mut self.observers[node].coordinator;
+        coordinator.record_sent(to, message, self.now);
+        if let Message::Forwarded { id, response } = message
+            && let Some(demand) = coordinator.close(machine, Origin::Forwarder(to, *id))
+            && let Response::Written(reply) = response
+            && demand.op_id.as_ref() == Some(&reply.op_id)
+            // A fallback may have replaced a remote client's site with its own.
+            && self.number(to).is_some_and(|to| self.is_near(node, to))
+        {
+            let result = self.check_write_quorum(node, machine.view().config(), &demand, reply);
+            return result.map_err(|what| self.short_quorum(node, &demand, &what));
+        }
+        Ok(())
+    }
+
+    /// Checks the quorum behind a node's response to its client.
+    pub(super) fn check_quorum(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        attempt: &Attempt,
+        response: &Response,
+    ) -> CheckResult {
+        let coordinator = &mut self.observers[node].coordinator;
+        let Some(demand) = coordinator.close(machine, Origin::Client(attempt.serial)) else {
+            return Ok(());
+        };
+        let config = machine.view().config();
+        let broken = |what: String| self.short_quorum(node, &demand, &what);
+        if let Response::Written(reply) = response {
+            return self
+                .check_write_quorum(node, config, &demand, reply)
+                .map_err(broken);
+        }
+        let Response::Got(reply) = response else {
+            return Ok(());
+        };
+        let [reading, other] = demand.groups(config, &self.known[node].site);
+        self.check_read_quorum(node, &demand, &reading, reply)
+            .map_err(broken)?;
+        if let Call::Read(read) = &attempt.call
+            && reply.fallbacks == 0
+            && config.epoch == self.rings.newest().epoch
+            && reading
+                .iter()
+                .all(|group| group.owners.nodes.len() < 2 * group.total)
+        {
+            // A sloppy read does without the other ring if that is unreachable.
+            let groups = reading
+                .iter()
+                .chain(other.iter().filter(|_| !demand.is_sloppy));
+            return self.check_monotonic(read, reply, groups.map(|group| group.owners.nodes));
+        }
+        Ok(())
+    }
+
+    fn short_quorum(&self, node: usize, demand: &Demand, what: &str) -> Broken {
+        let detail = format!("{} {what}: {demand:?}", self.processes[node].name);
+        Broken::new(PROMISE, self.now, detail)
+    }
+
+    /// Returns the peers with this kind of contact since a request arrived, and the coordinator itself.
+    fn contacted(
+        &self,
+        node: usize,
+        demand: &Demand,
+        kind: fn(&Contact) -> Option<u64>,
+    ) -> BTreeSet<NodeId> {
+        let contacts = self.observers[node]
+            .coordinator
+            .contacts
+            .get(&demand.token.get());
+        contacts
+            .into_iter()
+            .flatten()
+            .filter(|(_, contact)| kind(contact) >= Some(demand.arrived))
+            .map(|(peer, _)| *peer)
+            .chain([self.processes[node].id])
+            .collect()
+    }
+
+    fn check_responses(
+        &self,
+        node: usize,
+        demand: &Demand,
+        group: &Group<'_>,
+        fallbacks: u8,
+    ) -> Result<(), String> {
+        let primaries = self.contacted(node, demand, |contact| contact.read_as_primary);
+        let all = self.contacted(node, demand, |contact| contact.read);
+        group
+            .check(&primaries, all.len(), fallbacks)
+            .map_err(|what| format!("ends a read that {what}"))
+    }
+
+    fn check_read_quorum(
+        &self,
+        node: usize,
+        demand: &Demand,
+        groups: &[Group<'_>],
+        reply: &GetReply,
+    ) -> Result<(), String> {
+        let GetReply {
+            answered,
+            fallbacks,
+            ..
+        } = *reply;
+        for group in groups {
+            if usize::from(answered) < group.total.max(group.primaries + usize::from(fallbacks))
+                || fallbacks > 0 && !demand.is_sloppy
+            {
+                return Err(format!(
+                    "reports {answered} responses with {fallbacks} fallbacks for {group:?}"
+                ));
+            }
+            self.check_responses(node, demand, group, fallbacks)?;
+        }
+        Ok(())
+    }
+
+    fn check_write_quorum(
+        &self,
+        node: usize,
+        config: &ClusterConfig,
+        demand: &Demand,
+        reply: &WriteReply,
+    ) -> Result<(), String> {
+        let site = &self.known[node].site;
+        let [reading, other] = demand.groups(config, site);
+        let holders: BTreeSet<_> = reply
+            .durable_on
+            .iter()
+            .map(|name| NodeId::of_name(name))
+            .collect();
+        let hinted = if demand.is_sloppy { reply.hinted } else { 0 };
+        for group in reading.iter().chain(&other) {
+            group
+                .check(&holders, holders.len(), hinted)
+                .map_err(|what| format!("acknowledges a write that {what}"))?;
+        }
+        // The earlier steps of the write may have used another ring.
+        let is_local =
+            |group: &&Group<'_>| group.owners.site == site && demand.epoch == config.epoch;
+        let Some(local) = reading.iter().find(is_local) else {
+            return Ok(());
+        };
+        let sent_to = self.contacted(node, demand, |contact| contact.replicated);
+        if other.is_empty()
+            && !local
+                .owners
+                .nodes
+                .iter()
+                .all(|owner| sent_to.contains(owner))
+        {
+            return Err(format!("has sent a write only to {sent_to:?} of {local:?}"));
+        }
+        self.check_preliminary_read(node, demand, local)
+    }
+
+    fn check_preliminary_read(
+        &self,
+        node: usize,
+        demand: &Demand,
+        written: &Group<'_>,
+    ) -> Result<(), String> {
+        let Group {
+            owners,
+            total,
+            primaries,
+        } = *written;
+        // If PW is as large as the total, W may be smaller.
+        let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
+        let needs_stamp = demand.bucket.info.mode == Mode::Lww && !demand.is_sloppy && is_majority;
+        if !demand.has_condition && !needs_stamp {
+            return Ok(());
+        }
+        let majority = Group {
+            owners,
+            total: owners.nodes.len() / 2 + 1,
+            primaries: 0,
+        };
+        let fallbacks = if demand.is_sloppy { u8::MAX } else { 0 };
+        self.check_responses(node, demand, &majority, fallbacks)
+            .or_else(|what| {
+                let is_lost = !demand.has_condition
+                    && self.damages[node].affects_token(
+                        Some(demand.bucket.id),
+                        demand.token.get(),
+                        demand.arrived,
+                    );
+                excuse_if(is_lost, PROMISE, "a write replaces a corrupt record")
+                    .then_some(())
+                    .ok_or(what)
+            })
+    }
+}
