@@ -248,6 +248,8 @@ impl Node {
         self.parts.pump(&mut self.shared);
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.set_own_address(out, known.own.clone());
+        // A node outside the ring has only now learnt its site, whose clocks can confirm the time.
+        self.shared.cx().update_clock_members();
         self.parts.pump(&mut self.shared);
     }
 
