@@ -87,11 +87,31 @@ impl Directory {
 /// directory that is written to gets a new checkpoint (incarnation), by which members detect rollbacks.
 pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How far the members trust this process. The state advances in this order, and may skip steps. From any
+/// state, a member's rejection leads to `Renaming`, which is followed by `Pending`.
+#[derive(Debug)]
+pub(crate) enum RegistrationState {
+    /// Too few members have confirmed the data directory, so the responses of this process do not count.
+    Pending,
+    /// A majority of this node's site has confirmed the data directory, which lets the site work alone.
+    AcceptedInSite,
+    /// A majority of the voters, counting this node, has confirmed the data directory. The process may vote.
+    Accepted,
+    /// A majority of the *other* members has confirmed it too. The process now creates dots under the
+    /// directory's uuid instead of a temporary one.
+    Complete,
+    /// A member has rejected the data directory, and its new uuid is being written to disk.
+    Renaming {
+        /// The new identity, if the write has to be repeated because the disk was full.
+        unstored: Option<Box<Identity>>,
+    },
+}
+
 /// The progress of the startup check in which other members confirm (register) that this node's
 /// data directory is no copy or rollback.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each is reached by itself")]
 pub(crate) struct Registration {
+    pub(crate) state: RegistrationState,
     pub(crate) incarnation_table: IncarnationTable,
     /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.
     pub(crate) versions: (u64, u64),
@@ -103,17 +123,6 @@ pub(crate) struct Registration {
     pub(crate) asked: LiteMap<NodeId, Instant>,
     /// Members whose last answer said that their copies count towards read quorums.
     pub(crate) counting: BTreeSet<NodeId>,
-    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) accepted: bool,
-    /// True once a majority of this node's site has confirmed that. It lets a site work alone.
-    pub(crate) accepted_in_site: bool,
-    /// True once enough members have accepted the data directory for this process to create dots
-    /// under the directory's uuid. Until then it uses a temporary uuid.
-    pub(crate) mints: bool,
-    /// True while a new uuid for the data directory is being written to disk.
-    pub(crate) renaming: bool,
-    /// A new identity of the data directory that could not be stored because the disk was full.
-    pub(crate) unstored: Option<Identity>,
     /// The newest ring epoch that a member has answered with.
     pub(crate) newest: RingEpoch,
     /// The data directory's previous uuid, which this process gave up when a member refused it.
@@ -133,17 +142,13 @@ impl Registration {
         now: Instant,
     ) -> Self {
         Self {
+            state: RegistrationState::Pending,
             incarnation_table,
             versions: (0, 0),
             durable: identity,
             heard: BTreeSet::new(),
             asked: LiteMap::new(),
             counting: BTreeSet::new(),
-            accepted: false,
-            accepted_in_site: false,
-            mints: false,
-            renaming: false,
-            unstored: None,
             newest: RingEpoch::FIRST,
             left: None,
             began: now,
@@ -159,12 +164,19 @@ impl Registration {
     }
 
     pub(crate) const fn is_accepted(&self) -> bool {
-        self.accepted && !self.renaming
+        matches!(
+            self.state,
+            RegistrationState::Accepted | RegistrationState::Complete
+        )
+    }
+
+    pub(crate) const fn is_renaming(&self) -> bool {
+        matches!(self.state, RegistrationState::Renaming { .. })
     }
 
     /// True if the answers of this process may count: the members, or those of its site, have accepted it.
     pub(crate) const fn may_serve(&self) -> bool {
-        (self.accepted || self.accepted_in_site) && !self.renaming
+        self.is_accepted() || matches!(self.state, RegistrationState::AcceptedInSite)
     }
 
     /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one

@@ -24,7 +24,9 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::directory::{ANNOUNCE_INTERVAL, Directory, Registration},
+    maintain::lifecycle::directory::{
+        ANNOUNCE_INTERVAL, Directory, Registration, RegistrationState as State,
+    },
     message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
     runtime::context::Cx,
     storage::{
@@ -88,8 +90,10 @@ impl Directory {
             return false;
         }
         self.registration.next = now + RESEND_INTERVAL;
-        if let Some(identity) = self.registration.unstored.take() {
-            self.store_new_identity(cx, identity);
+        if let State::Renaming { unstored } = &mut self.registration.state
+            && let Some(identity) = unstored.take()
+        {
+            self.store_new_identity(cx, *identity);
         }
         self.registration
             .incarnation_table
@@ -101,7 +105,7 @@ impl Directory {
         });
         let mut missing: Vec<NodeId> = missing.copied().collect();
         let settled =
-            self.registration.accepted && missing.iter().all(|node| !cx.cluster.is_up(*node));
+            self.registration.is_accepted() && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
             self.registration.next = now + ANNOUNCE_INTERVAL;
             others.retain(|node| cx.cluster.gossip.is_neighbour(*node));
@@ -351,7 +355,7 @@ impl Directory {
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
         let all = up.clone().all(|node| registration.heard.contains(node));
         let current = registration.newest <= cx.cluster.config.epoch;
-        let accepts = majority && current && (all || waited);
+        let accepts = registration.is_accepted() || (majority && current && (all || waited));
         // A directory that the configuration does not name may be an empty replacement.
         let is_named =
             cx.cluster.config.directory(cx.cluster.me) == Some(cx.replica.identity().uuid);
@@ -360,14 +364,16 @@ impl Directory {
             .is_majority_of_site(|node| node == cx.cluster.me || known(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
         let mints = others.is_empty() || Registration::majority_of(others.len()) <= heard;
-        let registration = &mut self.registration;
-        if !registration.renaming {
-            registration.accepted |= accepts;
-            registration.accepted_in_site |= accepts_in_site;
-            if registration.accepted && mints && !registration.mints {
-                registration.mints = true;
+        let state = &mut self.registration.state;
+        match state {
+            State::Renaming { .. } | State::Complete => {}
+            _ if accepts && mints => {
+                *state = State::Complete;
                 cx.replica.mint_under_stored_uuid();
             }
+            _ if accepts => *state = State::Accepted,
+            State::Pending if accepts_in_site => *state = State::AcceptedInSite,
+            State::Pending | State::AcceptedInSite | State::Accepted => {}
         }
         self.update_lifecycle(cx);
     }
@@ -375,7 +381,7 @@ impl Directory {
     /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
     pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining();
-        let rebuilding = cx.must_rebuild() || self.registration.renaming || quarantined;
+        let rebuilding = cx.must_rebuild() || self.registration.is_renaming() || quarantined;
         let accepted = self.registration.is_accepted();
         // If the configuration does not list this data directory's UUID, the directory may be an empty
         // replacement for a lost one. The node must then not serve while it is cut off from the members.
@@ -413,7 +419,7 @@ impl Directory {
 
     /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
     fn on_directory_refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
-        if self.registration.renaming {
+        if self.registration.is_renaming() {
             return;
         }
         let before = *cx.replica.identity();
@@ -426,10 +432,7 @@ impl Directory {
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
         cx.replica.mint_under_temporary_uuid(NodeUuid::new(apart));
         let registration = &mut self.registration;
-        registration.renaming = true;
-        registration.accepted = false;
-        registration.accepted_in_site = false;
-        registration.mints = false;
+        registration.state = State::Renaming { unstored: None };
         registration.heard.clear();
         registration.left = Some(before.uuid);
         let identity = before.renamed(NodeUuid::new(uuid));
@@ -451,7 +454,7 @@ impl Directory {
         self.registration.durable = identity;
         if renamed {
             cx.replica.replace_identity(identity);
-            self.registration.renaming = false;
+            self.registration.state = State::Pending;
             self.registration.began = cx.now.mono;
             self.quarantine.on_start_marker_stored();
         }
@@ -469,14 +472,16 @@ impl Directory {
     /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
     /// the uuid has changed; other changes can wait.
     pub(crate) fn on_identity_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
-        if identity.uuid != self.registration.durable.uuid {
-            self.registration.unstored = Some(identity);
+        if identity.uuid != self.registration.durable.uuid
+            && let State::Renaming { unstored } = &mut self.registration.state
+        {
+            *unstored = Some(Box::new(identity));
             self.register_soon(cx);
         }
     }
 
     pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
-        if self.registration.renaming {
+        if self.registration.is_renaming() {
             // The data directory's new identity, which says that the node is being rebuilt, is being
             // stored. Do not overwrite it with the old identity.
             return;
