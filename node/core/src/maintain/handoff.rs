@@ -36,6 +36,7 @@ use crate::{
     model::{
         gate::PAGE_DIGESTS,
         gc_epoch::GcEpoch,
+        quorum::Nodes,
         versions::{VersionSet, VersionVector},
     },
     replica::{
@@ -124,6 +125,9 @@ struct HeldCopy {
     held: Held,
     /// The nodes that must send a receipt.
     recipients: Vec<NodeId>,
+    /// The recipients that have not confirmed the record, by a digest or a receipt. A deletion is decided by
+    /// the absence of rejections and timeouts, and is checked against this list.
+    unconfirmed: Nodes,
     /// `None` until all receipts are in, or something else has decided.
     fate: Option<Fate>,
 }
@@ -184,6 +188,7 @@ impl HandoffOp {
             read,
             held: Held::Absent,
             recipients: Vec::new(),
+            unconfirmed: Nodes::new(),
             fate: None,
         };
         Self {
@@ -260,7 +265,10 @@ impl HandoffOp {
                 Some(nodes) if nodes.is_empty() || has_no_versions => {
                     copy.fate = Some(Fate::Delete(HandoffOutcome::Discarded));
                 }
-                Some(nodes) => copy.recipients = nodes,
+                Some(nodes) => {
+                    copy.unconfirmed = Nodes::from_slice(&nodes);
+                    copy.recipients = nodes;
+                }
             }
         }
         if self.hint_for.is_none() && PAGE_DIGESTS.is_open(cx.cluster.version()) {
@@ -277,9 +285,9 @@ impl HandoffOp {
         if let Some(confirmed) = self.comparison.on_reply(cx, reply) {
             self.peer_share = self.peer_share.min(confirmed.share);
             for position in confirmed.positions {
-                self.copies[position]
-                    .recipients
-                    .retain(|node| *node != confirmed.owner);
+                let copy = &mut self.copies[position];
+                copy.recipients.retain(|node| *node != confirmed.owner);
+                copy.unconfirmed.retain(|node| *node != confirmed.owner);
             }
         }
     }
@@ -333,6 +341,9 @@ impl HandoffOp {
             if copy.fate.is_none() {
                 copy.fate = copy.fate_after_refusal(cx, from, verdict, &vector);
             }
+            if copy.fate.is_none() {
+                copy.unconfirmed.retain(|node| *node != from);
+            }
         }
     }
 
@@ -352,6 +363,10 @@ impl HandoffOp {
         self.submit_jobs(cx, |cx, copy| match copy.fate.as_ref()? {
             Fate::Keep(_) => None,
             Fate::Delete(_) => {
+                assert!(
+                    copy.unconfirmed.is_empty(),
+                    "nothing is deleted before its new replicas have confirmed it"
+                );
                 let unchanged = watch
                     .as_ref()
                     .and_then(|watch| copy.if_unchanged(cx, watch));

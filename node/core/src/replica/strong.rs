@@ -159,6 +159,10 @@ impl Replica {
         }
         // The replica may already hold this state, or a later one of the same round.
         let later = held.version_set.ballot().filter(|ours| proposed <= *ours);
+        assert!(
+            later.is_none_or(|ours| ours.round == proposed.round),
+            "no state is accepted over one of a higher round"
+        );
         let state = if later.is_some() {
             held.version_set
         } else if incoming.complete(base, Some(&held.version_set)) {
@@ -207,6 +211,11 @@ impl Replica {
                 ));
             }
         };
+        assert_eq!(
+            promised,
+            Some(round),
+            "a proposer uses only the round that it has promised itself"
+        );
         // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
         // is older than the operation ids that the key still remembers.
         let has_forgotten = base.strong().is_some_and(|strong| strong.forgotten_ms > 0);
@@ -222,6 +231,11 @@ impl Replica {
         let floor = proposal.version_floor.of_key(version_min);
         let (next, answers) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
+        assert_eq!(
+            answers.len(),
+            proposal.commands.len(),
+            "each operation has one outcome"
+        );
         let next = next.or_else(|| {
             is_prepared.then(|| apply::reproposed(&base, ballot, floor, proposal.now_ms))
         });
@@ -301,6 +315,7 @@ impl Replica {
                 accepted: false,
             })
         };
+        assert!(ours <= theirs, "a repair never lowers the ballot");
         set_vote(entry, location, merge.incoming, vote);
         Waits::ForNextWrite
     }

@@ -165,6 +165,10 @@ impl Cleanup {
             self.paused_until = Some(cx.now.mono + PASS_INTERVAL);
             return false;
         }
+        assert!(
+            self.meter.is_none(),
+            "only a pass that has found no record to hand over proves the node clean"
+        );
         let cluster = cx.cluster;
         cx.replica
             .forget_unowned_damage(|key| cluster.is_owned_here(key));
@@ -173,6 +177,11 @@ impl Cleanup {
     }
 
     fn start_page(&mut self, cx: &mut Cx<'_>) {
+        assert_eq!(
+            cx.cluster.config.phase,
+            Phase::Stable,
+            "old replicas keep their records until the ring change has ended"
+        );
         let mut page = Vec::new();
         let mut bytes = 0;
         while page.len() < self.window.records_max(cx.limits)

@@ -117,6 +117,10 @@ impl ProposalPhase {
     const IDLE: Self = Self::Backoff {
         until: Instant::START,
     };
+
+    const fn has_writes(&self) -> bool {
+        matches!(self, Self::Applying { .. } | Self::Accepting { .. })
+    }
 }
 
 /// An acceptor's vote in either phase.
@@ -192,6 +196,7 @@ impl ProposeOp {
         cx: &mut Cx<'_>,
         prepared: Option<(Round, VersionSet, GcEpoch)>,
     ) {
+        assert!(!self.phase.has_writes(), "a key has one proposal at a time");
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
         self.has_remote_promises =
             prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
@@ -219,6 +224,7 @@ impl ProposeOp {
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
     fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
+        assert!(!self.phase.has_writes(), "a new round drops no write");
         let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
             return self.start_backoff(cx);
         };
@@ -330,6 +336,10 @@ impl ProposeOp {
         } = phase
         {
             let accepted = self.owners_with_vote(Vote::Granted);
+            debug_assert!(
+                self.quorum.is_met(|node| accepted.contains(&node)),
+                "a write is acknowledged only after a quorum has accepted it"
+            );
             let state = &stored.record.version_set;
             self.known = Some(ballot_hashes(state));
             for (write, answer) in writes.drain() {
