@@ -132,7 +132,7 @@ fn errors_for_clients_name_flags_only_within_commands() {
     ];
     let mut complaints = Vec::new();
     for Source { path, text } in sources() {
-        if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/rebalance/") {
+        if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/agreement/") {
             continue;
         }
         let code = text

@@ -1,5 +1,6 @@
-//! Background work: hinted handoff, anti-entropy, expiry, garbage collection and rebalancing.
+//! Background work: hinted handoff, anti-entropy, expiry, garbage collection and configuration changes.
 
+pub(crate) mod agreement;
 pub mod anti_entropy;
 pub(crate) mod expiry;
 pub(crate) mod gc;
@@ -8,4 +9,5 @@ pub(crate) mod hints;
 pub(crate) mod lifecycle;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
+pub(crate) mod reports;
 pub(crate) mod transfer;

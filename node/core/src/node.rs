@@ -15,6 +15,7 @@
 
 mod completions;
 mod configuration;
+mod coordination;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod messages;
@@ -84,7 +85,7 @@ impl Node {
         }
         shared
             .cluster
-            .record_staged_joins(&mut shared.out, parts.rebalance.staged());
+            .record_staged_joins(&mut shared.out, parts.staging.staged());
         shared.cluster.connect_to_members(&mut shared.out);
         parts.directory.update_acceptance(&mut shared.cx());
         shared.cx().renew_stamp_lease();
@@ -216,9 +217,7 @@ impl Node {
         let before = cluster.obstacle(cluster.me);
         cluster.health.of_host = conditions;
         if cluster.obstacle(cluster.me) != before {
-            self.parts
-                .rebalance
-                .broadcast_progress(&mut self.shared.cx());
+            self.parts.broadcast_progress(&mut self.shared.cx());
         }
     }
 
@@ -260,7 +259,7 @@ impl Node {
             return;
         }
         cluster.merge_members(out, &welcome.members);
-        self.parts.rebalance.learn_encoded_config(
+        self.parts.agreement.learn_encoded_config(
             &mut self.shared.cx(),
             &mut self.parts.directory,
             &welcome.config,
@@ -321,9 +320,7 @@ impl Node {
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let refuses = self.shared.cluster.begin_shutdown();
-        self.parts
-            .rebalance
-            .broadcast_progress(&mut self.shared.cx());
+        self.parts.broadcast_progress(&mut self.shared.cx());
         refuses
     }
 

@@ -4,7 +4,7 @@
 //! node to admit a user. The check never looks at the catalogue, so a refusal cannot tell whether a bucket
 //! exists.
 //!
-//! Not decided here: who a sender is (the server), and when a change is proposed (`rebalance::buckets`).
+//! Not decided here: who a sender is (the server), and when a change is proposed (`agreement::buckets`).
 
 use quorate_ring::ClusterConfig;
 use quorate_wire::{

@@ -12,8 +12,8 @@
 //! The counters begin at a random number, the cluster's *incarnation*. So no other cluster has the same ids,
 //! not even one that is founded again with the same certificates. Contexts, tags and cursors rely on that.
 //!
-//! Not decided here: when a change is proposed (`rebalance::buckets`), and which nodes must have
-//! the change before the client gets its reply (`rebalance::define`).
+//! Not decided here: when a change is proposed (`agreement::buckets`), and which nodes must have
+//! the change before the client gets its reply (`agreement::define`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

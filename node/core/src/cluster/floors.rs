@@ -11,7 +11,7 @@
 //! Where history may be lost, a bucket's *floor* is raised to the ceiling, and later writes get versions
 //! above the floor. The epoch alone covers 2^31 writes of a key, so a wrong clock does no harm below that.
 //!
-//! Not decided here: which configurations raise the floors (`rebalance::floors`).
+//! Not decided here: which configurations raise the floors (`agreement::floors`).
 
 use std::collections::BTreeSet;
 

@@ -1,24 +1,261 @@
-//! Changes of the cluster configuration (the ring and the buckets): agreement by Paxos, and the
-//! data transfers that follow.
+//! Moves data to match the cluster configuration.
+//!
+//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`refill`), and hands over
+//! those that it gives away (`cleanup`). It only reads the configuration. Two modules propose a new one when
+//! data has arrived: `phases` for a ring change, and `rebuilding` for a node that lost its data directory.
+//!
+//! Not decided here: how a configuration is chosen (`agreement`).
 
-mod access;
-mod buckets;
-pub(crate) mod change;
 mod cleanup;
-pub(crate) mod configuration;
-pub(crate) mod define;
-pub(crate) mod finalize;
-mod floors;
-mod leases;
-mod moving;
-mod paxos;
-mod polling;
-mod progress;
-mod rebuilding;
+pub(crate) mod phases;
+pub(crate) mod rebuilding;
 mod refill;
-pub(crate) mod stage;
-mod staging;
 #[cfg(test)]
 mod tests;
-mod voting;
-mod warnings;
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, Phase, RingEpoch};
+use quorate_wire::JobProgress;
+
+use self::{
+    cleanup::{Cleanup, store_clean_mark},
+    refill::Refill,
+};
+use crate::{
+    cluster::{Cluster, is_ring_member},
+    effect::{
+        event::Event,
+        notice::HandoffEnd,
+        outbox::{Continuation, Outbox},
+    },
+    maintain::{
+        lifecycle::gc_epochs,
+        transfer::{
+            plan::{self, Reason},
+            queue::TransferQueue,
+        },
+    },
+    message::ring::Progress,
+    model::gate::{STALL_REPORTS, TRANSFER_STALLS},
+    replica::{OpHandle, Replica},
+    runtime::{context::Cx, governor::Governor, operation::Operations},
+    storage::{Ticket, Unreadable, identity::Identity, ring::StoredRing},
+};
+
+/// The data that this node has yet to pull or to hand over.
+#[derive(Debug)]
+pub(crate) struct Rebalancer {
+    pub(crate) transfers: TransferQueue,
+    pub(crate) refill: Refill,
+    /// `None` if this node is known to hold no records of other owners.
+    cleanup: Option<Cleanup>,
+    /// The epoch for which a rebuild was planned.
+    rebuild_planned_for: Option<RingEpoch>,
+}
+
+impl Rebalancer {
+    pub(crate) fn new(stored: &StoredRing, cluster: &Cluster, identity: &Identity) -> Self {
+        let config = &cluster.config;
+        let was_cleaned = stored.clean.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
+        // A data directory that has to be rebuilt may hold records of other owners.
+        let is_clean = !identity.rebuilding && (was_cleaned || config.old.is_none());
+        Self {
+            transfers: TransferQueue::resume(cluster, identity.uuid, stored.pulled.as_deref()),
+            refill: Refill::default(),
+            cleanup: (!is_clean).then(Cleanup::new),
+            rebuild_planned_for: None,
+        }
+    }
+
+    /// Plans the transfers under the configuration that has just replaced `before`.
+    pub(crate) fn plan_moves(
+        &mut self,
+        cx: &Cx<'_>,
+        operations: &mut Operations,
+        before: &ClusterConfig,
+    ) {
+        let me = cx.cluster.me;
+        self.transfers.reset_for_new_epoch(operations);
+        self.transfers.plan_ring_change(cx, operations);
+        if !before.suspends(me) {
+            // Only transfers after the suspension count: until then, writes could rely on the lost copies.
+            self.cancel_rebuild(operations);
+        }
+    }
+
+    /// Decides whether the configuration that has just replaced `before` needs a new cleanup.
+    pub(crate) fn plan_cleanup(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+        let config = &cx.cluster.config;
+        let me = cx.cluster.me;
+        let stays_outside = before.member(me).is_none() && config.member(me).is_none();
+        // A data directory that has to be rebuilt may hold records of other owners.
+        if cx.must_rebuild() {
+            self.cleanup = Some(Cleanup::new());
+        } else if config.old.is_none() {
+            self.cleanup = None;
+        } else if !(keeps_owners(before, config) || (stays_outside && self.is_clean())) {
+            self.cleanup = Some(Cleanup::new());
+        }
+        if self.is_clean() && config.old.is_some() {
+            store_clean_mark(cx);
+        }
+    }
+
+    /// Begins all transfers and the cleanup again, because this node's records are no longer trusted.
+    pub(crate) fn restart_moves(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
+        self.transfers.clear(operations);
+        self.transfers.plan_ring_change(cx, operations);
+        self.cancel_rebuild(operations);
+        self.refill.reset(operations);
+        self.cleanup = Some(Cleanup::new());
+    }
+
+    /// Starts the transfers that are due for a refill or a ring change.
+    pub(crate) fn start_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+        self.refill.drive(cx, operations, &mut self.transfers);
+        self.transfers
+            .start_transfers(cx, operations, Reason::RingChange);
+    }
+
+    /// Fetches this node's token ranges from the other owners. True once it holds those, and no others.
+    fn rebuild(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
+        let config = &cx.cluster.config;
+        let node = cx.cluster.me;
+        let planned_for = self.rebuild_planned_for.replace(config.epoch);
+        if planned_for != Some(config.epoch) {
+            let transfers = plan::rebuild(&config.ring, node, &cx.cluster.catalogue.placements());
+            self.transfers
+                .replace_plan(cx, operations, Reason::Rebuild, transfers);
+        }
+        if planned_for.is_none() {
+            let progress = self.transfers.progress(Reason::Rebuild);
+            cx.out.event(Event::Rebuilding {
+                transfers: progress.total - progress.done,
+            });
+        }
+        if !self.transfers.is_complete(Reason::Rebuild) {
+            self.transfers
+                .start_transfers(cx, operations, Reason::Rebuild);
+            return false;
+        }
+        self.is_clean()
+    }
+
+    fn cancel_rebuild(&mut self, operations: &mut Operations) {
+        self.rebuild_planned_for = None;
+        self.transfers.cancel_plan(operations, Reason::Rebuild);
+    }
+
+    /// Continues the cleanup. Returns true if it has just ended.
+    pub(crate) fn drive_cleanup(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
+        let has_ended = |cleanup: &mut Cleanup| {
+            !cx.replica.is_quarantining() && cleanup.advance(cx, operations)
+        };
+        self.cleanup.take_if(has_ended).is_some()
+    }
+
+    /// Handles a page of the cleanup's scan.
+    pub(crate) fn on_cleanup_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.on_page_scanned(cx, ticket, page, more);
+        }
+    }
+
+    /// Handles the end of a handoff, if the cleanup has started it.
+    pub(crate) fn on_handoff_ended(&mut self, cx: &Cx<'_>, handle: OpHandle, end: &HandoffEnd) {
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.on_handoff_ended(cx.now.mono, handle, end);
+        }
+    }
+
+    /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
+    /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
+    pub(crate) fn clear_away_if_empty(&self, cx: &mut Cx<'_>) {
+        let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
+        let is_empty = outside && self.is_clean() && !cx.replica.holds_hint_in(&(0..=u64::MAX));
+        if is_empty && cx.replica.gc_epochs.has_left_ring() {
+            gc_epochs::clear_away_mark(cx);
+        }
+    }
+
+    /// True if this node holds no records of other owners.
+    pub(crate) const fn is_clean(&self) -> bool {
+        self.cleanup.is_none()
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        self.cleanup.as_ref()?.next_timeout()
+    }
+
+    /// Returns this node's progress in the current ring change, as reported to the members.
+    pub(crate) fn own_progress(
+        &self,
+        cluster: &Cluster,
+        replica: &Replica,
+        out: &Outbox,
+        governor: &Governor,
+        staged_hash: u64,
+    ) -> Progress {
+        let outside = !is_ring_member(&cluster.config, cluster.me);
+        // A node outside the ring reports that it holds no data only once it has delivered its
+        // hints, and has recorded on disk that it is empty.
+        let coming = |then: &Continuation| matches!(then, Continuation::AwayCleared(_));
+        let is_away = replica.gc_epochs.has_left_ring() || out.is_writing(coming);
+        let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
+        let pulled = self.transfers.progress(Reason::RingChange);
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let reports_stalls = STALL_REPORTS.is_open(cluster.version());
+        Progress {
+            epoch: cluster.config.epoch.get(),
+            uuid: replica.identity().uuid.get(),
+            staged: staged_hash,
+            done: count(pulled.done),
+            total: count(pulled.total),
+            bytes: pulled.bytes,
+            disk_bytes: cluster.host_status.disk_bytes,
+            disk_free: cluster.host_status.disk_free,
+            clean: self.is_clean() && !waits,
+            draining: cluster.is_draining(),
+            job: self
+                .transfer_progress(Reason::RingChange, cluster.now.mono)
+                .or_else(|| self.cleanup_progress(cluster.now.mono)),
+            share: governor.transfer_share,
+            obstacle: cluster.obstacle(cluster.me).filter(|_| reports_stalls),
+            unreachable_source: self
+                .transfers
+                .unreachable_source(cluster)
+                .filter(|_| reports_stalls),
+            stall: self
+                .transfers
+                .stall(Reason::RingChange, cluster.now.mono)
+                .filter(|_| TRANSFER_STALLS.is_open(cluster.version())),
+        }
+    }
+
+    /// Returns the progress of the transfers for `reason`, while any are left.
+    pub(crate) fn transfer_progress(&self, reason: Reason, now: Instant) -> Option<JobProgress> {
+        self.transfers
+            .job_progress(reason, now)
+            .filter(|_| !self.transfers.is_complete(reason))
+    }
+
+    /// Returns the progress of the cleanup, if it has found records.
+    pub(crate) fn cleanup_progress(&self, now: Instant) -> Option<JobProgress> {
+        self.cleanup.as_ref()?.progress(now)
+    }
+}
+
+/// True if no ring change lies between two configurations, not even one that has led back to the same ring.
+fn keeps_owners(before: &ClusterConfig, config: &ClusterConfig) -> bool {
+    let has_missed_none =
+        before.epoch.get() + 1 == config.epoch.get() || config.base < before.epoch;
+    let is_stable = before.phase == Phase::Stable && config.phase == Phase::Stable;
+    is_stable && has_missed_none && before.ring == config.ring
+}

@@ -73,10 +73,10 @@ impl Parts {
             Continuation::Digest(receipt) => send_digest(cx, *receipt),
             Continuation::Adopt(config) => self.adopt_config(shared, &config),
             Continuation::Staged(waiter) => {
-                self.rebalance.on_staged_stored(cx, waiter);
+                self.staging.on_stored(cx, waiter);
                 shared
                     .cluster
-                    .record_staged_joins(&mut shared.out, self.rebalance.staged());
+                    .record_staged_joins(&mut shared.out, self.staging.staged());
             }
             Continuation::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
@@ -98,7 +98,7 @@ impl Parts {
                     self.on_gc_epoch_raised(shared, [raise.slot]);
                 }
             }
-            Continuation::AwayCleared(_) => self.rebalance.report_soon(cx.now.mono),
+            Continuation::AwayCleared(_) => self.reports.report_soon(cx.now.mono),
             Continuation::Quarantine => self.directory.on_quarantine_written(cx),
             Continuation::Discarded(to, id, count) => {
                 self.directory.on_quarantined_dropped(cx, to, id, count);
@@ -189,8 +189,8 @@ impl Parts {
                 );
             }
             Some(Purpose::Cleanup) => {
-                self.rebalance
-                    .on_cleanup_page(cx, &mut self.operations, ticket, page, more);
+                self.rebalance.on_cleanup_page(cx, ticket, page, more);
+                self.drive_cleanup(cx);
             }
             Some(Purpose::Quarantine) => self.directory.on_quarantine_page(cx, ticket, page, more),
             Some(Purpose::Salvage) => self.directory.on_salvage_page(cx, ticket, page, more),
@@ -209,7 +209,7 @@ impl Parts {
         }
         self.record_gaps(shared, change.opened);
         self.directory.schedule_quarantine_trim();
-        self.rebalance.report_soon(shared.cluster.now.mono);
+        self.reports.report_soon(shared.cluster.now.mono);
     }
 
     /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
@@ -227,7 +227,7 @@ impl Parts {
                 self.damage_totals.found += u64::from(!self.rebalance.refill.knows(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();
-                self.rebalance.report_soon(shared.cluster.now.mono);
+                self.reports.report_soon(shared.cluster.now.mono);
             }
         }
     }

@@ -6,7 +6,13 @@ use std::sync::Arc;
 
 use quorate_ring::ClusterConfig;
 
-use crate::{node::parts::Parts, runtime::context::Shared, serve::peers::resend_after_stale_epoch};
+use crate::{
+    effect::event::Event,
+    maintain::agreement::{buckets::resolve_pending_changes, status::ring_status},
+    node::parts::Parts,
+    runtime::context::Shared,
+    serve::peers::resend_after_stale_epoch,
+};
 
 impl Parts {
     /// Puts a cluster configuration into force, after it has been stored.
@@ -22,9 +28,15 @@ impl Parts {
         self.derived().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_stamp_lease();
+        shared.out.event(Event::RingChanged {
+            epoch: config.epoch,
+            phase: config.phase,
+            hash: config.hash(),
+        });
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
         // submitted.
-        self.rebalance.on_config_adopted(&mut shared.cx(), &before);
+        self.fencing.on_config_adopted(&shared.cx());
+        self.staging.on_config_adopted(&before, config);
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
         let raised = self
@@ -32,41 +44,43 @@ impl Parts {
             .apply_declared_loss(&mut shared.cx(), &before, config);
         self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
-        let directory = &mut self.directory;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
-        directory.on_config_adopted(&mut shared.cx());
+        self.directory.on_config_adopted(&mut shared.cx());
         self.rebalance.plan_moves(&shared.cx(), operations, &before);
         self.rebalance.plan_cleanup(&mut shared.cx(), &before);
+        self.reports
+            .on_config_adopted(&shared.cx(), &before, self.rebalance.is_clean());
+        self.polling.poll_soon();
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared
             .cluster
             .retain_departed_members(&mut shared.out, &before);
         shared
             .cluster
-            .record_staged_joins(&mut shared.out, self.rebalance.staged());
+            .record_staged_joins(&mut shared.out, self.staging.staged());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
-        self.rebalance.finish_proposal(&mut shared.cx(), config);
-        self.rebalance
-            .resolve_pending_changes(&mut shared.cx(), operations, directory, config);
+        let own = self.own_progress(&shared.cx());
+        self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
+            ring_status(cx, self.staging.staged(), &self.reports, &own)
+        });
+        resolve_pending_changes(&mut shared.cx(), &mut self.operations, config);
+        self.propose_waiting_change(&mut shared.cx());
         // Replan before repeating the refused requests, so that the repeats go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());
-        operations.on_config_changed(&mut shared.cx());
-        for (from, id) in self.rebalance.take_refused() {
-            resend_after_stale_epoch(&mut shared.cx(), operations, from, id);
+        self.operations.on_config_changed(&mut shared.cx());
+        for (from, id) in self.fencing.take_refused() {
+            resend_after_stale_epoch(&mut shared.cx(), &mut self.operations, from, id);
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
         // messages, or the node would acknowledge their records and then quarantine them too.
         self.directory.quarantine_on_rejoin(&mut shared.cx());
-        for (from, message) in self.rebalance.take_postponed() {
+        for (from, message) in self.fencing.take_postponed() {
             self.receive(shared, from, message);
         }
         // Transfers and the next step of a ring change start last, from the state set up above.
-        let operations = &mut self.operations;
-        let directory = &mut self.directory;
-        self.rebalance
-            .start_due_work(&mut shared.cx(), operations, directory);
+        self.start_due_work(&mut shared.cx());
     }
 
     /// Handles a rise of the GC epoch in these slots of the key space. Records read earlier would be refused,

@@ -51,7 +51,7 @@ impl Parts {
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
         if reads
             && self
-                .rebalance
+                .fencing
                 .admit_by_epoch(&mut shared.cx(), from, &message)
         {
             self.route(shared, from, message);
@@ -67,15 +67,7 @@ impl Parts {
                     shared.cluster.set_draining(from, progress.draining);
                     shared.cluster.set_obstacle(from, progress.obstacle);
                 }
-                let directory = &mut self.directory;
-                self.rebalance.on_message(
-                    &mut shared.cx(),
-                    operations,
-                    directory,
-                    from,
-                    id,
-                    message,
-                );
+                self.route_ring_message(&mut shared.cx(), from, id, message);
             }
             Message::Forward(request) => {
                 begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
@@ -288,7 +280,7 @@ impl Parts {
     pub(super) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
         let changed = shared.cluster.set_drained(on);
         if changed {
-            self.rebalance.broadcast_progress(&mut shared.cx());
+            self.broadcast_progress(&mut shared.cx());
         }
         changed
     }

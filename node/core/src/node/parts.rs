@@ -10,13 +10,15 @@ use quorate_gossip::Instant;
 use crate::{
     cluster::{Cluster, options::Options},
     maintain::{
+        agreement::{Agreement, fencing::Fencing, leases::Leases, staging::Staging},
         anti_entropy::{AntiEntropy, lags::SiteLags},
         expiry::Expiry,
         gc::TombstoneGc,
         hints::Hints,
         lifecycle::directory::Directory,
-        rebalance::change::RingChange,
+        rebalance::Rebalancer,
         recover::DamageTotals,
+        reports::{Reports, polling::Polling},
     },
     runtime::{
         derived::{Derived, DerivedTables, MaintenanceSchedule},
@@ -61,8 +63,16 @@ pub(crate) struct Parts {
     pub(crate) gc: TombstoneGc,
     /// The life cycle of the data directory, which the members may refuse as outdated.
     pub(crate) directory: Directory,
-    /// Agrees on cluster configurations, and moves data to its new owners.
-    pub(crate) rebalance: RingChange,
+    /// Chooses and stores the next cluster configuration.
+    pub(crate) agreement: Agreement,
+    pub(crate) staging: Staging,
+    pub(crate) leases: Leases,
+    pub(crate) fencing: Fencing,
+    /// The progress that the other members have reported.
+    pub(crate) reports: Reports,
+    pub(crate) polling: Polling,
+    /// Moves data to its new owners.
+    pub(crate) rebalance: Rebalancer,
     pub(crate) damage_totals: DamageTotals,
     /// A scrub runs before each compaction. This is the number of the scrub request that the latest
     /// compaction waits for; zero if there is none.
@@ -78,6 +88,7 @@ impl Parts {
         let now = cluster.now.mono;
         let identity = options.identity;
         let stored = options.stored_ring;
+        let rebalance = Rebalancer::new(&stored, cluster, &identity);
         Self {
             operations: Operations::default(),
             pages: PageServer::default(),
@@ -94,7 +105,13 @@ impl Parts {
             expiry: Expiry::new(stored.due.as_ref(), now),
             gc: TombstoneGc::new(now),
             directory: Directory::new(identity, now),
-            rebalance: RingChange::new(stored, cluster, &identity, now),
+            agreement: Agreement::new(&stored, cluster),
+            staging: Staging::new(stored.staged, cluster.config.epoch),
+            leases: Leases::default(),
+            fencing: Fencing::default(),
+            reports: Reports::new(cluster, rebalance.is_clean()),
+            polling: Polling::default(),
+            rebalance,
             damage_totals: DamageTotals::default(),
             compaction_wished: 0,
             next_upkeep: now + UPKEEP_INTERVAL,

@@ -124,7 +124,7 @@ impl Parts {
         // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
         // `is_fenced` even if the write failed, because the call also stops tracking the write.
         if let Some((node, id)) = caller.peer_awaiting_ack()
-            && self.rebalance.is_write_fenced(cx, node, id, record_key)
+            && self.fencing.is_write_fenced(cx, node, id, record_key)
             && is_stored
         {
             return cx.refuse_stale_epoch(node, id);
@@ -162,7 +162,6 @@ impl Parts {
     fn route_internal_event(&mut self, shared: &mut Shared, event: InternalEvent) {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
-        let directory = &mut self.directory;
         match event {
             InternalEvent::PageStored {
                 transfer,
@@ -181,15 +180,12 @@ impl Parts {
                     .rebuild
                     .on_page_stored(shared.cluster.now.mono);
             }
-            InternalEvent::Pulled(handle) => {
-                self.rebalance
-                    .on_transfer_done(&mut shared.cx(), operations, directory, handle);
-            }
+            InternalEvent::Pulled(handle) => self.on_transfer_done(&mut shared.cx(), handle),
             InternalEvent::HandoffEnded(handle, end) => {
                 let cx = &mut shared.cx();
                 self.hints.on_handoff_ended(cx, handle, &end);
-                self.rebalance
-                    .on_handoff_ended(cx, operations, handle, &end);
+                self.rebalance.on_handoff_ended(cx, handle, &end);
+                self.drive_cleanup(cx);
             }
             InternalEvent::Unsettled(key) => {
                 strong::begin::repropose_state(&mut shared.cx(), operations, &key);
@@ -232,7 +228,7 @@ impl Parts {
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
                 self.directory.register_soon(&shared.cx());
-                self.rebalance.report_soon(now);
+                self.reports.report_soon(now);
             }
         }
     }
@@ -254,7 +250,7 @@ impl Parts {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
                     self.directory
                         .announce_directory(&mut shared.cx(), update.node);
-                    self.rebalance.send_progress(&mut shared.cx(), update.node);
+                    self.send_progress(&mut shared.cx(), update.node);
                 }
                 shared.out.event(Event::Membership(event));
             }

@@ -10,7 +10,7 @@ use crate::{
         api::{Output, RequestId},
         event::Event,
     },
-    maintain::rebalance::finalize,
+    maintain::agreement::{access, buckets, define::DefineOp, finalize, status::ring_status},
     message::Principal,
     node::parts::Parts,
     runtime::context::{Origin, Shared},
@@ -62,21 +62,19 @@ impl Parts {
             return self.forget_member(shared, origin, node);
         }
         let cx = &mut shared.cx();
-        let operations = &mut self.operations;
-        let directory = &mut self.directory;
-        match request {
-            Request::RingChange(change) => self
-                .rebalance
-                .on_ring_request(cx, operations, directory, origin, principal, &change),
-            Request::Bucket(change) => self
-                .rebalance
-                .on_bucket_request(cx, operations, directory, origin, change),
-            Request::Access(access) => self
-                .rebalance
-                .on_access_request(cx, operations, directory, origin, principal, access),
+        let change = match request {
+            Request::RingChange(request) => {
+                let reports = &mut self.reports;
+                if !self.polling.defer(cx, reports, origin, principal, &request) {
+                    self.run_ring_command(cx, origin, principal, &request)?;
+                }
+                None
+            }
+            Request::Bucket(request) => buckets::on_request(cx, origin, request)?,
+            Request::Access(request) => access::on_request(cx, origin, principal, request)?,
             Request::Maintenance(request) if request.action == MaintenanceRequest::Finalize => {
                 finalize::begin(cx, origin, request.timeout_ms);
-                Ok(())
+                None
             }
             Request::Get(_)
             | Request::Put(_)
@@ -90,8 +88,17 @@ impl Parts {
             | Request::Explain(_)
             | Request::Ring
             | Request::Status
-            | Request::Maintenance(_) => begin(cx, operations, origin, principal, request),
+            | Request::Maintenance(_) => {
+                return begin(cx, &mut self.operations, origin, principal, request);
+            }
+        };
+        if let Some((definition, deadline)) = change {
+            let handle = cx.out.new_handle();
+            let op = DefineOp::new(handle, origin, definition, deadline);
+            self.operations.register(handle, op);
+            self.propose_waiting_change(cx);
         }
+        Ok(())
     }
 
     /// Forgets a node outside the ring that will not return.
@@ -103,7 +110,8 @@ impl Parts {
     ) -> Result<(), ErrorBody> {
         let Shared { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
-        let mut answer = self.rebalance.ring_status(&shared.cx());
+        let own = self.own_progress(&shared.cx());
+        let mut answer = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);
         answer.forgotten = true;
         answer.note =
             format!("{name} was not in the ring and has been removed from the member list");

@@ -56,7 +56,7 @@ const TIMERS: &[Timer] = &[
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),
         fire: |parts, shared| {
-            let unclean = parts.rebalance.departed_node_with_data(&shared.cx());
+            let unclean = parts.reports.departed_node_with_data(&shared.cx());
             parts.gc.on_timeout(&mut shared.cx(), unclean);
         },
     },
@@ -64,9 +64,9 @@ const TIMERS: &[Timer] = &[
         deadline: |parts, shared| {
             let now = shared.cluster.now.mono;
             let directory = parts.directory.next_timeout(&shared.replica, now);
-            Some(parts.rebalance.next_timeout().min(directory))
+            Some(parts.next_coordination_timeout().min(directory))
         },
-        fire: run_rebalance,
+        fire: run_coordination,
     },
     Timer {
         deadline: |parts, _| Some(parts.next_upkeep),
@@ -117,15 +117,11 @@ fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
         .persist_if_due(&mut shared.cx(), &parts.anti_entropy);
 }
 
-fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {
-    if parts.rebalance.next_report_at() <= shared.cluster.now.mono {
+fn run_coordination(parts: &mut Parts, shared: &mut Shared) {
+    if parts.reports.next_report_at() <= shared.cluster.now.mono {
         shared.cluster.expire_pending_members(&mut shared.out);
     }
-    parts.rebalance.on_timeout(
-        &mut shared.cx(),
-        &mut parts.operations,
-        &mut parts.directory,
-    );
+    parts.on_coordination_timeout(&mut shared.cx());
 }
 
 /// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.

@@ -204,6 +204,7 @@ impl<'a> View<'a> {
             &self.shared.replica,
             &self.shared.out,
             &self.shared.governor,
+            self.parts.staging.hash(),
         )
     }
 
@@ -510,7 +511,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
-        let postponed = self.parts.rebalance.postponed_load();
+        let postponed = self.parts.fencing.postponed_load();
         let hints = self.shared.replica.hints().bytes_used_and_limit();
         let inquiries = self.parts.hints.inquiries_load();
         let mut gauges = vec![
@@ -625,7 +626,7 @@ impl<'a> View<'a> {
             version: Some(self.shared.cluster.host_status.version().to_owned()),
             engine: self.shared.cluster.host_status.engine.map(str::to_owned),
             supported_version: Some(ClusterVersion::NEWEST),
-            directory_version: Some(self.parts.rebalance.directory_version),
+            directory_version: Some(self.parts.agreement.directory_version()),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self
                 .shared

@@ -3,7 +3,7 @@
 //! A *proposer* on one of the key's owners gets promises from a majority (phase 1), applies the
 //! writes to the newest state among them, and has a majority accept the result (phase 2). It skips
 //! phase 1 while it still holds the round. A *ballot* names one proposed state. The ring's own Paxos
-//! (`rebalance::paxos`) shares no code with this one.
+//! (`agreement::paxos`) shares no code with this one.
 //!
 //! All files of strong keys, in the order in which a write meets them:
 //!

@@ -30,13 +30,15 @@ use self::{
     },
     sweep::{RECOVERY_POLL, RECOVERY_POLLS_MAX, SweepOp},
 };
-use super::floors::raise_version_floors;
 use crate::{
     cluster::Cluster,
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::transfer::{
-        plan::{self, Reason, Transfer},
-        queue::TransferQueue,
+    maintain::{
+        agreement::floors::raise_version_floors,
+        transfer::{
+            plan::{self, Reason, Transfer},
+            queue::TransferQueue,
+        },
     },
     message::maintenance::LOST_RANGES_MAX,
     replica::OpHandle,
@@ -384,7 +386,7 @@ impl Refill {
     }
 
     /// Returns the configuration for which an accepted loss of strong keys waits.
-    pub(super) fn fence_to_propose(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
+    pub(crate) fn fence_to_propose(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
         let cluster = cx.cluster;
         (cluster.config.phase == Phase::Stable && self.needs_fence(cluster)).then(|| {
             let note = format!("a loss on {} is accepted", cluster.name(cluster.me));

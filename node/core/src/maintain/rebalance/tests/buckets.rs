@@ -24,7 +24,7 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
     let drop = fixture.ask(BucketChange::Drop.of("carts").within(0));
     assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
     let next_epoch = quorate_ring::RingEpoch::new(created.epoch.get() + 1);
-    catalogue = crate::maintain::rebalance::floors::catalogue_for_epoch(
+    catalogue = crate::maintain::agreement::floors::catalogue_for_epoch(
         &fixture.node.shared.cx(),
         next_epoch,
     );

@@ -13,17 +13,9 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
 
+use super::define::{DefineOp, Definition, Outcome, serving_nodes};
 use crate::{
-    effect::outbox::Continuation,
-    maintain::rebalance::{
-        change::RingChange,
-        define::{DefineOp, Definition, Outcome, serving_nodes},
-    },
-    message::{
-        Message, RpcId,
-        call::{AskStatus, RaiseDirectory},
-        ring::RingMessage,
-    },
+    message::call::{AskStatus, RaiseDirectory},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
@@ -31,7 +23,6 @@ use crate::{
         resend::Resend,
     },
     serve::admin::status::{has_left, last_to_leave},
-    storage::ring::store_directory_version,
 };
 
 const REPEAT: &str =
@@ -91,26 +82,6 @@ pub(super) fn plan(
     }
     let config = cx.cluster.config.with_version(ClusterVersion::NEWEST);
     Ok((config, Outcome::Version))
-}
-
-impl RingChange {
-    /// Raises the version of this node's data directory, and confirms once that is durable.
-    pub(super) fn raise_directory(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        id: RpcId,
-        version: ClusterVersion,
-    ) {
-        if version > ClusterVersion::NEWEST {
-            return;
-        }
-        self.directory_version = self.directory_version.max(version);
-        let message = RingMessage::Confirmed;
-        let confirm = Continuation::Send(from, Box::new(Message::Ring { id, message }));
-        let writes = store_directory_version(self.directory_version);
-        cx.out.persist(writes.into_iter().collect(), confirm);
-    }
 }
 
 impl FinalizeOp {

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{cluster::buckets::Catalogue, runtime::context::Cx};
 
 /// Returns the catalogue in force, prepared for a change that is proposed for `epoch`.
-pub(super) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
+pub(crate) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     let mut catalogue = cx.cluster.catalogue.clone();
     // The id of a data directory is random.
     catalogue.ensure_incarnation(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
@@ -21,7 +21,7 @@ pub(super) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
 }
 
 /// Returns a configuration that declares a data directory lost, with raised floors.
-pub(super) fn raise_version_floors(cx: &Cx<'_>, mut config: ClusterConfig) -> ClusterConfig {
+pub(crate) fn raise_version_floors(cx: &Cx<'_>, mut config: ClusterConfig) -> ClusterConfig {
     let mut catalogue = catalogue_for_epoch(cx, config.epoch);
     if catalogue.raise_floors() {
         config.buckets = catalogue.to_bytes().into();

@@ -54,6 +54,10 @@ impl Proposer {
         wanted: Bytes,
         own: Ballot,
     ) -> Self {
+        assert!(
+            quorum > 0 && 2 * quorum >= voters.len(),
+            "a quorum intersects every majority"
+        );
         Self {
             epoch,
             voters,
@@ -118,6 +122,7 @@ impl Proposer {
                 if promises.len() < quorum {
                     return ProposerStep::Wait;
                 }
+                assert_eq!(promises.len(), quorum, "a ballot proposes only once");
                 // A value that was accepted earlier may have been chosen already, so it replaces
                 // our own.
                 let earlier = promises.values().flatten();
@@ -131,6 +136,10 @@ impl Proposer {
                 if accepted.len() < quorum {
                     return ProposerStep::Wait;
                 }
+                debug_assert!(
+                    accepted.iter().all(|node| self.voters.contains(node)),
+                    "only voters choose a value"
+                );
                 let value = value.clone();
                 self.step = BallotStep::Over;
                 ProposerStep::Chosen(value)

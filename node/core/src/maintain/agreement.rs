@@ -1,0 +1,377 @@
+//! Agreement on the cluster configuration, which holds the ring, buckets, grants and cluster version.
+//!
+//! [`Agreement`] gets one configuration chosen for each epoch, and stores it. The node adopts it once it is
+//! on disk. `paxos` and `voting` implement the consensus, on opaque bytes.
+//!
+//! The other modules decide what to propose, or apply the result:
+//!
+//! - `staging`, `commands` and `status` serve an operator's requests about the ring.
+//! - `buckets`, `access` and `finalize` make the changes that leave the ring as it is, through `define`.
+//! - `leases` cancels abandoned bulk loads.
+//! - `fencing` holds back or rejects messages that were sent under another configuration.
+//!
+//! Not decided here: how data follows a new ring (`rebalance`).
+
+pub(crate) mod access;
+pub(crate) mod buckets;
+pub(crate) mod commands;
+pub(crate) mod define;
+pub(crate) mod fencing;
+pub(crate) mod finalize;
+pub(crate) mod floors;
+pub(crate) mod leases;
+mod paxos;
+mod stage;
+pub(crate) mod staging;
+pub(crate) mod status;
+mod voting;
+mod warnings;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, RingEpoch};
+use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
+
+use self::voting::Voting;
+use crate::{
+    cluster::{Cluster, lineage::is_of_second_cluster},
+    effect::{event::Event, notice::InternalEvent, outbox::Continuation},
+    maintain::lifecycle::{directory::Directory, gc_epochs::mark_away_if_leaving},
+    message::{
+        Message, RpcId,
+        paxos::{Ballot, Vote},
+        ring::RingMessage,
+    },
+    runtime::context::{Cx, Origin},
+    storage::{
+        Write,
+        ring::{META_CONFIG_KEY, StoredRing, store_directory_version},
+    },
+};
+
+/// This node's part in choosing and storing the next configuration.
+#[derive(Debug)]
+pub(crate) struct Agreement {
+    voting: Voting,
+    /// The operator who waits for the open proposal, if any.
+    operator: Option<Operator>,
+    /// The operator request to answer once a configuration that was forced without a vote is on disk.
+    forced_by: Option<Origin>,
+    /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
+    directory_version: ClusterVersion,
+}
+
+/// An operator's request that waits for a decision.
+#[derive(Debug)]
+struct Operator {
+    origin: Origin,
+    /// The configuration to propose next for the same request, once the open proposal is chosen.
+    then: Option<ClusterConfig>,
+}
+
+impl Agreement {
+    pub(crate) fn new(stored: &StoredRing, cluster: &Cluster) -> Self {
+        let config = &cluster.config;
+        Self {
+            voting: Voting::new(stored.acceptor.as_ref(), config.epoch, cluster.now.mono),
+            operator: None,
+            forced_by: None,
+            directory_version: stored.directory_version.max(config.version),
+        }
+    }
+
+    /// True while this node has an open proposal. It must not make another one meanwhile.
+    pub(crate) const fn is_proposing(&self) -> bool {
+        self.voting.is_proposing()
+    }
+
+    /// Proposes a configuration. `deadline` is that of the request, and `None` for background work.
+    pub(crate) fn propose(
+        &mut self,
+        cx: &mut Cx<'_>,
+        config: &ClusterConfig,
+        deadline: Option<Instant>,
+    ) {
+        assert!(
+            self.operator.is_none(),
+            "the operator of the previous proposal has a response"
+        );
+        let value = config.to_bytes().into();
+        self.voting.propose(cx, config.epoch, value, deadline);
+    }
+
+    /// Proposes a configuration, and responds to the operator when the epoch is decided, or at `deadline`.
+    fn propose_for(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operator: Operator,
+        config: &ClusterConfig,
+        deadline: Instant,
+    ) {
+        self.propose(cx, config, Some(deadline));
+        self.operator = Some(operator);
+    }
+
+    /// Withdraws the open proposal, unless an operator waits for it.
+    fn withdraw_background_proposal(&mut self) {
+        if self.operator.is_none() {
+            self.voting.withdraw();
+        }
+    }
+
+    /// Waits to make a proposal that any voter could make. Returns true once `delay` has passed, and the
+    /// voters before this node have had their turns. The wait begins with the first call in an epoch.
+    pub(crate) fn await_turn(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
+        self.voting.await_turn(cx, delay)
+    }
+
+    /// Ends that wait, because there is nothing to propose any more.
+    pub(crate) const fn cancel_turn(&mut self) {
+        self.voting.cancel_turn();
+    }
+
+    /// Handles phase 1 of a peer's ballot or, given a `value`, phase 2.
+    pub(crate) fn on_ballot(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &Directory,
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+        value: Option<Bytes>,
+    ) {
+        if epoch <= cx.cluster.config.epoch {
+            cx.send_config(from);
+        } else if may_vote(cx, directory, epoch) {
+            self.voting.yield_to(cx, from);
+            if value.as_ref().is_none_or(|next| is_valid(cx, epoch, next)) {
+                self.voting.vote(cx, from, epoch, ballot, value);
+            }
+        }
+    }
+
+    /// Counts a vote, and announces the configuration once it is chosen.
+    pub(crate) fn on_vote(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+        vote: Vote,
+    ) {
+        if let Some(value) = self.voting.on_vote(cx, from, epoch, ballot, vote)
+            && let Some(config) = decode_chosen(cx, &value)
+        {
+            broadcast_decision(cx, &config);
+            self.learn_config(cx, directory, config);
+        }
+    }
+
+    pub(crate) fn learn_encoded_config(
+        &self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        bytes: &Bytes,
+    ) {
+        if let Some(config) = decode_chosen(cx, bytes) {
+            self.learn_config(cx, directory, config);
+        }
+    }
+
+    /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
+    pub(crate) fn learn_config(
+        &self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        config: ClusterConfig,
+    ) {
+        let ours = &cx.cluster.config;
+        let known = cx.out.config_being_stored().unwrap_or(ours);
+        if config.ring.seed() != ours.ring.seed() {
+            return;
+        }
+        if config.epoch <= known.epoch {
+            let fork = config.epoch == known.epoch && config != **known;
+            if fork {
+                cx.out.event(Event::RingFork {
+                    epoch: config.epoch,
+                });
+            }
+            return;
+        }
+        let next = config.epoch.get() == known.epoch.get() + 1;
+        if (next && config.previous != known.hash())
+            || is_of_second_cluster(known, &config, cx.cluster.me)
+        {
+            let epoch = config.epoch;
+            cx.out.event(Event::RingFork { epoch });
+            return;
+        }
+        if let Err(error) = cx.cluster.check_readable(&config) {
+            return stop_serving(cx, &error);
+        }
+        // One batch: a crash must not separate the configuration from the state changes that it causes.
+        let mut writes = vec![
+            cx.cluster.known_members_write(&config),
+            Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
+        ];
+        if config.version > ours.version {
+            // A node that is behind may already have confirmed a later version.
+            writes.extend(store_directory_version(
+                config.version.max(self.directory_version),
+            ));
+        }
+        writes.extend(mark_away_if_leaving(cx, &config));
+        writes.extend(directory.prepare_declared_loss(cx, &config));
+        let adopt = Continuation::Adopt(Arc::new(config));
+        cx.out.persist(writes, adopt);
+    }
+
+    /// Adopts a configuration without a vote, for the case that a majority is gone for good.
+    fn force_commit(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        origin: Origin,
+        mut config: ClusterConfig,
+    ) {
+        // The lost majority may have chosen a revocation with this node's vote, and not told it.
+        if let Some(value) = self.voting.accepted()
+            && let Ok(accepted) = ClusterConfig::from_bytes(value)
+        {
+            config.access = accepted.access;
+            config.version = config.version.max(accepted.version);
+        }
+        cx.out.event(Event::RingForced {
+            note: config.note.clone(),
+        });
+        self.forced_by = Some(origin);
+        self.learn_config(cx, directory, config);
+    }
+
+    /// Moves on to the next epoch, and responds to the operators who have waited for the adopted one.
+    pub(crate) fn on_config_adopted(
+        &mut self,
+        cx: &mut Cx<'_>,
+        status: impl Fn(&Cx<'_>) -> RingStatus,
+    ) {
+        let config = &cx.cluster.config;
+        self.directory_version = self.directory_version.max(config.version);
+        if let Some(origin) = self.forced_by.take() {
+            cx.reply(origin, Response::RingChange(Box::new(status(cx))));
+        }
+        let Some((proposed, deadline)) = self.voting.on_decided(config.epoch) else {
+            return;
+        };
+        let Some(mut operator) = self.operator.take() else {
+            return;
+        };
+        let response = if config.to_bytes()[..] != proposed[..] {
+            let epoch = config.epoch.get();
+            let message = format!(
+                "another change was committed first: ring {epoch} is {} ({}). Run ring plan again",
+                config.phase.as_str(),
+                config.note,
+            );
+            Response::Error(ErrorBody::new(ErrorCode::Conflict, message))
+        } else if let Some(next) = operator.then.take() {
+            return self.propose_for(cx, operator, &next, deadline);
+        } else {
+            Response::RingChange(Box::new(status(cx)))
+        };
+        cx.reply(operator.origin, response);
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        self.voting.next_timeout()
+    }
+
+    /// Runs the timers of Paxos. Returns true if the open proposal has timed out.
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> bool {
+        if self.voting.on_timeout(cx) {
+            if let Some(operator) = self.operator.take() {
+                let message = "timed out waiting for a majority of the ring's members; the \
+                     change may still be committed. See quorate ring show";
+                let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
+                cx.reply(operator.origin, Response::Error(error));
+            }
+            return true;
+        }
+        if let Some(value) = self.voting.orphan(cx)
+            && let Ok(config) = ClusterConfig::from_bytes(value)
+            && config.epoch.get() == cx.cluster.config.epoch.get() + 1
+        {
+            self.voting.defer_orphan(cx);
+            self.propose(cx, &config, None);
+        }
+        false
+    }
+
+    pub(crate) const fn directory_version(&self) -> ClusterVersion {
+        self.directory_version
+    }
+
+    /// Raises the version of this node's data directory, and confirms once that is durable.
+    pub(crate) fn raise_directory(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        version: ClusterVersion,
+    ) {
+        if version > ClusterVersion::NEWEST {
+            return;
+        }
+        self.directory_version = self.directory_version.max(version);
+        let message = RingMessage::Confirmed;
+        let confirm = Continuation::Send(from, Box::new(Message::Ring { id, message }));
+        let writes = store_directory_version(self.directory_version);
+        cx.out.persist(writes.into_iter().collect(), confirm);
+    }
+}
+
+fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
+    let identity = cx.replica.identity();
+    let config = &cx.cluster.config;
+    let alone = config.voters.len() == 1;
+    epoch.get() == config.epoch.get() + 1
+        && directory.is_accepted()
+        && !cx.must_rebuild()
+        && (alone || config.may_vote(cx.cluster.me, identity.uuid))
+}
+
+/// True if `value` may follow the current configuration. An unreadable one would stop every node.
+fn is_valid(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
+    ClusterConfig::from_bytes(value).is_ok_and(|config| {
+        cx.cluster.check_readable(&config).is_ok()
+            && config.epoch == epoch
+            && config.previous == cx.cluster.config.hash()
+    })
+}
+
+/// Sends the chosen configuration to every member.
+fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
+    let bytes: Bytes = config.to_bytes().into();
+    for node in config.concerned() {
+        if node != cx.cluster.me {
+            let message = RingMessage::ClusterConfig(bytes.clone());
+            cx.send_ring_message(node, RpcId(0), message);
+        }
+    }
+}
+
+/// Decodes a configuration that the members have chosen. If that fails, the node stops.
+fn decode_chosen(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
+    ClusterConfig::from_bytes(bytes)
+        .map_err(|error| stop_serving(cx, &error))
+        .ok()
+}
+
+/// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
+fn stop_serving(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
+    cx.out
+        .emit_urgent(InternalEvent::UnreadableConfig(error.to_string()));
+}

@@ -1,0 +1,51 @@
+//! Answers operators' requests about access.
+//!
+//! A change of access is agreed on like a change of the buckets (`buckets`, `define`). A list asks all nodes
+//! for the credentials that they serve.
+
+use quorate_gossip::Instant;
+use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, Timed};
+
+use super::define::{Definition, serving_nodes};
+use crate::{
+    cluster::access::check_self_revocation,
+    message::{Principal, call::ListCredentials},
+    runtime::{
+        context::{Cx, Origin},
+        gather::Gather,
+        survey::survey,
+    },
+};
+
+/// Lists the table of access, or returns the requested change and its deadline.
+pub(crate) fn on_request(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    principal: &Principal,
+    request: Timed<AccessRequest>,
+) -> Result<Option<(Definition, Instant)>, ErrorBody> {
+    let deadline = cx.cluster.deadline(request.timeout_ms);
+    match request.action {
+        AccessRequest::List => {
+            let until = deadline.min(cx.now.mono + cx.limits.status_wait);
+            let nodes = serving_nodes(cx);
+            survey(cx, origin, nodes, &ListCredentials, until, list_response);
+            Ok(None)
+        }
+        AccessRequest::Change(change) => {
+            check_self_revocation(principal, &change)?;
+            Ok(Some((Definition::Access(change), deadline)))
+        }
+    }
+}
+
+fn list_response(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
+    let in_use = credentials.answers().flat_map(|(_, in_use)| in_use);
+    let mut reply = AccessReply {
+        rules: cx.cluster.access.rules().clone(),
+        unconfirmed: cx.cluster.names(credentials.pending()),
+        in_use: in_use.cloned().collect(),
+    };
+    reply.in_use.sort_unstable();
+    Response::Access(Box::new(reply))
+}

@@ -1,0 +1,213 @@
+//! Decides when a change of the buckets, or of access, is proposed.
+//!
+//! A node proposes bucket changes one at a time, on top of the latest agreed cluster configuration. If Paxos
+//! chooses another configuration instead, the node proposes the change again. Some changes wait until a
+//! ring change has ended: see `Definition::needs_stable_ring`.
+//!
+//! Not decided here: when a change is complete (`define`), and how a node that was away learns of
+//! it (`reports`, like any other configuration).
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, Phase, RingEpoch};
+use quorate_wire::{
+    AccessChange, BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+    bulk_load::LoadChange,
+};
+
+use super::{
+    Agreement,
+    define::{DefineOp, Definition, Outcome, catalogue_to_change, next_epoch},
+    finalize,
+    floors::catalogue_for_epoch,
+};
+use crate::{
+    cluster::buckets::Catalogue,
+    maintain::reports::VotersUp,
+    model::gate,
+    replica::OpHandle,
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+    },
+};
+
+/// Answers a client's request about buckets, or returns the requested change and its deadline.
+pub(crate) fn on_request(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    request: Timed<BucketRequest>,
+) -> Result<Option<(Definition, Instant)>, ErrorBody> {
+    let catalogue = &cx.cluster.catalogue;
+    match request.action {
+        BucketRequest::List => cx.reply(origin, Response::Buckets(catalogue.list())),
+        BucketRequest::Show { name } => {
+            let bucket = catalogue.find(&name)?;
+            let mut info = (*bucket.info).clone();
+            info.id = Some(bucket.id.0);
+            info.version_bound =
+                Some(catalogue.version_bound(next_epoch(cx), cx.guessed_time_ms()));
+            cx.reply(origin, Response::Bucket(info));
+        }
+        BucketRequest::Change { name, change } => {
+            let deadline = cx.cluster.deadline(request.timeout_ms);
+            return Ok(Some((Definition::Bucket { name, change }, deadline)));
+        }
+    }
+    Ok(None)
+}
+
+/// Proposes the change that has waited longest. If another proposal is in progress,
+/// this runs again when that is decided.
+pub(crate) fn propose_waiting_change(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    agreement: &mut Agreement,
+    voters: impl Fn(&Cx<'_>) -> VotersUp,
+) {
+    let is_stable = cx.cluster.config.phase == Phase::Stable;
+    while !agreement.is_proposing() {
+        let waiting = operations.handles_of_type::<DefineOp>().into_iter();
+        let waiting = waiting.filter_map(|key| {
+            let (definition, deadline) = operations.get::<DefineOp>(key)?.unproposed_change()?;
+            let is_due = is_stable || !definition.needs_stable_ring(cx);
+            is_due.then(|| (key, definition.clone(), deadline))
+        });
+        let Some((key, definition, deadline)) = { waiting }.next() else {
+            return;
+        };
+        let proposal = match &definition {
+            Definition::Bucket { name, change } => {
+                plan_bucket_change(cx, voters(cx), key, name, change)
+            }
+            Definition::Stopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
+            Definition::Access(change) => plan_access_change(cx, voters(cx), change),
+            Definition::Version { raised } => finalize::plan(cx, raised),
+        };
+        let Some(op) = operations.get::<DefineOp>(key) else {
+            return;
+        };
+        match proposal {
+            Ok((config, outcome)) => {
+                op.mark_proposed(config.clone(), outcome);
+                agreement.propose(cx, &config, Some(deadline));
+            }
+            Err(error) => {
+                let flow = op.refuse(cx, error);
+                operations.reschedule_or_remove(key, flow);
+            }
+        }
+    }
+}
+
+/// Tells the pending bucket changes that `config` was adopted.
+pub(crate) fn resolve_pending_changes(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    config: &ClusterConfig,
+) {
+    for key in operations.handles_of_type::<DefineOp>() {
+        if let Some(op) = operations.get::<DefineOp>(key)
+            && op.on_config_adopted(cx, config)
+        {
+            // This node stores a configuration before adopting it, so it has the new buckets on disk.
+            let flow = op.confirm_locally(cx);
+            operations.reschedule_or_remove(key, flow);
+        }
+    }
+}
+
+/// The configuration that applies the requested change to the current buckets.
+fn plan_bucket_change(
+    cx: &Cx<'_>,
+    voters: VotersUp,
+    handle: OpHandle,
+    name: &str,
+    change: &BucketChange,
+) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+    // In a minority, the catalogue may be outdated, so it cannot prove that something is missing. Report
+    // what already exists even there, because applications create their buckets at every start.
+    let majority = check_majority(voters, "buckets");
+    let creates = matches!(change, BucketChange::Create(_))
+        || matches!(change, BucketChange::CreateIndex(_))
+            && cx.cluster.catalogue.find(name).is_ok();
+    if !creates {
+        majority.clone()?;
+    }
+    let me = cx.cluster.me;
+    let ring = &cx.cluster.ring;
+    let limit = ring.replicas_limit();
+    let mut next = catalogue_to_change(cx);
+    let info = match change {
+        BucketChange::Create(options) => next.create(me, name, options, ring)?,
+        BucketChange::Set(options) => next.set(name, options, limit)?,
+        BucketChange::Drop => next.drop_bucket(name)?,
+        BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
+        BucketChange::DropIndex(index) => next.drop_index(name, index)?,
+        BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
+    };
+    if matches!(change, BucketChange::Load(LoadChange::Begin { .. }))
+        && gate::LOAD_TICKETS.is_open(cx.cluster.version())
+    {
+        next.keep_pending_stop(name, &cx.cluster.catalogue);
+    }
+    majority?;
+    // Another node may propose the same change. Put the request's id into the configuration's
+    // note, to tell afterwards whose proposal was chosen.
+    let note = format!("bucket {name}: {} (request {:x})", change.verb(), handle.0);
+    let config = config_with(cx, &next, note);
+    Ok((config, Outcome::Bucket(Box::new(info))))
+}
+
+/// The configuration that applies the requested change to the current table of access.
+fn plan_access_change(
+    cx: &Cx<'_>,
+    voters: VotersUp,
+    change: &AccessChange,
+) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+    let next = cx.cluster.access.changed(change)?;
+    check_majority(voters, "access")?;
+    Ok((
+        cx.cluster.config.with_access(next.to_bytes()),
+        Outcome::Access,
+    ))
+}
+
+/// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.
+fn plan_confirmed_stop(
+    cx: &Cx<'_>,
+    bucket: &BucketInfo,
+    epoch: RingEpoch,
+) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+    let mut next = catalogue_for_epoch(cx, next_epoch(cx));
+    let name = &bucket.name;
+    let mut info = next.confirm_stop(name, epoch)?;
+    // A client whose load was taken over meanwhile must not get the new owner's ticket.
+    let ticket = |info: &BucketInfo| info.open_load().map(|load| load.ticket);
+    if ticket(&info) != ticket(bucket) {
+        info.clone_from(bucket);
+    }
+    let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
+    let config = cx.cluster.config.defining(next.to_bytes().into(), note);
+    Ok((config, Outcome::Bucket(Box::new(info))))
+}
+
+/// Returns the next configuration, with this catalogue. A ring change keeps its own note.
+pub(super) fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {
+    let config = &cx.cluster.config;
+    if config.phase != Phase::Stable {
+        note.clone_from(&config.note);
+    }
+    config.defining(catalogue.to_bytes().into(), note)
+}
+
+fn check_majority(voters: VotersUp, what: &str) -> Result<(), ErrorBody> {
+    let VotersUp { up, all } = voters;
+    if !voters.is_majority() {
+        let message = format!(
+            "{up} of {all} members are up, but a majority is needed to change {what}; \
+             nothing was changed"
+        );
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+    }
+    Ok(())
+}

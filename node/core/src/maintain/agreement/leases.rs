@@ -1,0 +1,73 @@
+//! Cancels a bulk load whose owner no longer renews its lease.
+//!
+//! Each node counts the time for which it has seen a load unchanged, so no clocks are compared. An early
+//! cancellation would cost only the load: its swap is then refused.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::RingEpoch;
+use quorate_wire::bulk_load::LoadChange;
+
+use super::{
+    Agreement,
+    buckets::config_with,
+    define::{catalogue_to_change, next_epoch},
+};
+use crate::{maintain::reports::VotersUp, runtime::context::Cx};
+
+/// The leases of the open loads.
+#[derive(Debug, Default)]
+pub(crate) struct Leases {
+    epoch: RingEpoch,
+    /// The end of each lease, by bucket, ticket and number of renewals.
+    ends: BTreeMap<(String, u64, u64), Instant>,
+}
+
+impl Leases {
+    /// Proposes to cancel a load whose lease has ended, if this node is the first voter that is up.
+    pub(crate) fn cancel_abandoned_load(
+        &mut self,
+        cx: &mut Cx<'_>,
+        agreement: &mut Agreement,
+        voters_up: impl Fn(&Cx<'_>) -> VotersUp,
+    ) {
+        let Some((name, ticket)) = self.expired(cx) else {
+            return;
+        };
+        let cluster = cx.cluster;
+        let mut voters = cluster.config.voters.iter().map(|voter| voter.node);
+        if voters.find(|node| cluster.is_up(*node)) != Some(cluster.me)
+            || agreement.is_proposing()
+            || !voters_up(cx).is_majority()
+        {
+            return;
+        }
+        let epoch = next_epoch(cx);
+        let mut next = catalogue_to_change(cx);
+        if next
+            .change_loads(cluster.me, &name, &LoadChange::Cancel(ticket), epoch)
+            .is_ok()
+        {
+            let note = format!("bucket {name}: an abandoned load is cancelled");
+            let config = config_with(cx, &next, note);
+            agreement.propose(cx, &config, None);
+        }
+    }
+
+    /// Returns the bucket and the ticket of a load whose lease has ended.
+    fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
+        let config = &cx.cluster.config;
+        if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {
+            let before = std::mem::take(&mut self.ends);
+            for (name, load) in cx.cluster.catalogue.open_loads() {
+                let lease = (name.clone(), load.ticket, load.renewals);
+                let new_end = cx.now.mono + Duration::from_millis(load.lease_ms.into());
+                let end = before.get(&lease).copied().unwrap_or(new_end);
+                self.ends.insert(lease, end);
+            }
+        }
+        let ((name, ticket, _), _) = self.ends.iter().find(|(_, end)| **end <= cx.now.mono)?;
+        Some((name.clone(), *ticket))
+    }
+}

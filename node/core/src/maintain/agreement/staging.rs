@@ -1,0 +1,235 @@
+//! Keeps the ring changes that operators have staged, and plans them.
+//!
+//! Staging needs no consensus. The members merge each other's staged changes, and a commit names the digest
+//! of its plan (`commands`).
+
+use bytes::Bytes;
+use quorate_ring::{
+    Change, ClusterConfig, Member, NodeId, NodeUuid, Phase, Plan, PlanError, RingEpoch, Staged,
+};
+use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    effect::{
+        event::Event,
+        outbox::{Continuation, StagedWaiter},
+    },
+    message::{RpcId, ring::RingMessage},
+    runtime::context::Cx,
+    storage::{Write, ring::META_STAGED_KEY},
+};
+
+/// This node's copy of the staged ring changes.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    staged: Staged,
+}
+
+impl Staging {
+    pub(crate) fn new(stored: Option<Staged>, epoch: RingEpoch) -> Self {
+        let current = stored.filter(|staged| epoch <= staged.base());
+        let staged = current.unwrap_or_else(|| Staged::new(epoch));
+        Self { staged }
+    }
+
+    pub(crate) const fn staged(&self) -> &Staged {
+        &self.staged
+    }
+
+    /// Returns the hash by which members notice that their copies differ.
+    pub(crate) fn hash(&self) -> u64 {
+        xxh3_64(&self.staged.to_bytes())
+    }
+
+    /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
+    pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
+        let changes = resolve_staged_change(cx, change)?;
+        if cx.cluster.config.phase != Phase::Stable && !gives_up_lost_nodes(cx, change) {
+            return Err(change_in_progress(cx));
+        }
+        let mut next = self.staged.clone();
+        let mut without_dead = self.staged.clone();
+        // Committing will abort a running ring change that is still moving data. Stage the removal
+        // of the members that it declared dead again, so that they stay removed.
+        let config = &cx.cluster.config;
+        let old = &cx.cluster.ring;
+        for member in config.dead.iter().filter_map(|node| old.member(*node)) {
+            next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
+        }
+        for change in changes {
+            without_dead.stage(cx.cluster.me, change.clone());
+            if !next.stage(cx.cluster.me, change) {
+                return Err(invalid("too many changes are staged"));
+            }
+        }
+        // A whole site can go only when every placement has left it, and those are staged one by one.
+        if matches!(change, StagedChange::Placement { .. }) && plan(cx, &next).is_err() {
+            next = without_dead;
+        }
+        // A change that makes no valid plan is refused now, not at the commit.
+        plan(cx, &next).map_err(|error| invalid(error.to_string()))?;
+        self.staged = next;
+        Ok(())
+    }
+
+    pub(super) fn clear(&mut self, cx: &Cx<'_>) {
+        self.staged.clear(cx.cluster.me);
+    }
+
+    pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<Plan, ErrorBody> {
+        if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
+            return Err(change_in_progress(cx));
+        }
+        plan(cx, &self.staged).map_err(|error| conflict(error.to_string()))
+    }
+
+    /// Sends the staged changes to a peer, if its copy has another `hash`.
+    pub(crate) fn reconcile(&self, cx: &mut Cx<'_>, peer: NodeId, hash: u64) {
+        if self.hash() != hash {
+            let message = RingMessage::Staged(self.staged.to_bytes().into());
+            cx.send_ring_message(peer, RpcId(0), message);
+        }
+    }
+
+    pub(crate) fn merge(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
+        let Ok(theirs) = Staged::from_bytes(bytes) else {
+            return cx
+                .out
+                .event(Event::Unreadable("a peer's staged ring changes"));
+        };
+        let changed = self.staged.merge(&theirs);
+        if id != RpcId(0) {
+            self.store(cx, StagedWaiter::Peer(from, id));
+        } else if changed {
+            self.store(cx, StagedWaiter::Nobody);
+        }
+    }
+
+    pub(super) fn store(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
+        let write = Write::meta(META_STAGED_KEY, self.staged.to_bytes().into());
+        cx.out.persist(vec![write], Continuation::Staged(waiter));
+    }
+
+    /// Confirms to the waiting node, if any, that the staged changes are on disk.
+    pub(crate) fn on_stored(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
+        if let StagedWaiter::Peer(node, id) = waiter {
+            cx.send_ring_message(node, id, RingMessage::StagedIs(self.hash()));
+        }
+    }
+
+    /// Carries the staged changes over to the configuration that has just replaced `before`, or drops them.
+    pub(crate) fn on_config_adopted(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+        if self.staged.base() < config.epoch {
+            let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
+            // Keep the operator's staged ring changes if the ring itself is unchanged, or if they
+            // were staged during the ring change that has just ended.
+            let stays = match before.phase {
+                Phase::Stable => before.ring == config.ring,
+                // A revocation or a load must not undo the staged removal of a stolen or dead node.
+                Phase::Moving | Phase::Switched
+                    if *config == before.with_access(config.access.clone())
+                        || *config == before.with_version(config.version)
+                        || *config
+                            == before.defining(config.buckets.clone(), before.note.clone()) =>
+                {
+                    true
+                }
+                Phase::Moving | Phase::Switched => {
+                    config.phase == Phase::Stable && config.previous == before.hash()
+                }
+            };
+            if stays {
+                self.staged = staged.rebased(config.epoch);
+            }
+        }
+    }
+}
+
+/// Plans the staged changes, starting from the ring that currently serves reads.
+fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
+    if staged.base() != cx.cluster.config.epoch {
+        return Err(PlanError::Nothing);
+    }
+    let stable = cx.cluster.config.ended(|_| NodeUuid::ANY);
+    let staged = staged.clone().rebased(stable.epoch);
+    Plan::new(&stable, &staged, cx.cluster.catalogue.by_name())
+}
+
+/// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
+/// last member of a site can be removed only after the buckets have left that site.
+fn gives_up_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
+    let ring = &cx.cluster.ring;
+    let is_down = |site| {
+        ring.members_in(site)
+            .all(|member| !cx.cluster.is_up(member.id))
+    };
+    let is_placement = matches!(
+        change,
+        StagedChange::Placement { .. } | StagedChange::Bucket { .. }
+    );
+    matches!(change, StagedChange::Remove { .. }) || (is_placement && ring.sites().any(is_down))
+}
+
+/// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
+fn resolve_staged_change(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
+    let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
+        let id = NodeId::of_name(name);
+        // A node that has just left the ring is still listed in the configuration's old ring.
+        let left = cx.cluster.config.member(id);
+        let known = cx.cluster.pending_members.get(&id);
+        let known = known
+            .map(|pending| &pending.member)
+            .or(left)
+            .ok_or_else(|| {
+                invalid(format!(
+                    "no node {name:?} has joined the cluster; start it with --join first"
+                ))
+            })?;
+        let known = cx.cluster.with_current_address(known);
+        let zone = zone.unwrap_or(&known.zone);
+        let weight = weight.unwrap_or(known.weight);
+        Member::new(&known.name, &known.address, zone, weight)
+            .and_then(|member| member.in_site(&known.site))
+            .map_err(|error| invalid(error.to_string()))
+    };
+    Ok(vec![match change.clone() {
+        StagedChange::Join {
+            nodes,
+            zone,
+            weight,
+        } => {
+            if nodes.is_empty() {
+                return Err(invalid("specify at least one node to join"));
+            }
+            let join = |node: &String| record(node, zone.as_deref(), weight).map(Change::Join);
+            return nodes.iter().map(join).collect();
+        }
+        StagedChange::Replace { old, new } => Change::Replace(old, record(&new, None, None)?),
+        StagedChange::Leave { node } => Change::Leave(node),
+        StagedChange::Remove { node } => Change::Remove(node),
+        StagedChange::Weight { node, weight } => Change::Weight(node, weight),
+        StagedChange::Zone { node, zone } => Change::Zone(node, zone),
+        StagedChange::Resize { partitions } => Change::Resize(partitions),
+        StagedChange::Placement { name, counts } => Change::Placement(name, counts),
+        StagedChange::Bucket { name, target } => {
+            cx.cluster.catalogue.find_served(&name)?;
+            Change::Bucket(name, target)
+        }
+    }])
+}
+
+fn change_in_progress(cx: &Cx<'_>) -> ErrorBody {
+    let state = cx.cluster.config.phase.as_str();
+    conflict(format!(
+        "a ring change is in progress ({state}); see quorate ring transfers"
+    ))
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
+pub(super) fn conflict(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::Conflict, message)
+}

@@ -1,0 +1,90 @@
+//! Decides when a ring change enters its next phase.
+//!
+//! A member that sees all participants complete a phase proposes the next one. The first voter that is up
+//! goes first.
+
+use std::time::Duration;
+
+use quorate_ring::{NodeUuid, Phase, Voter};
+
+use crate::{
+    maintain::{
+        agreement::{Agreement, floors::raise_version_floors},
+        lifecycle::directory::Directory,
+        reports::Reports,
+        transfer::{plan::Reason, queue::TransferQueue},
+    },
+    runtime::context::Cx,
+};
+
+/// Proposes the next phase of the ring change once every participant has completed the current one.
+pub(crate) fn propose_next_phase(
+    cx: &mut Cx<'_>,
+    agreement: &mut Agreement,
+    directory: &Directory,
+    reports: &Reports,
+    transfers: &TransferQueue,
+) {
+    let config = &cx.cluster.config;
+    if config.phase == Phase::Stable || agreement.is_proposing() {
+        return;
+    }
+    let replaced = replaced_directories(cx, reports);
+    if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
+        return agreement.cancel_turn();
+    }
+    if !agreement.await_turn(cx, Duration::ZERO) {
+        return;
+    }
+    let uuid = |node| reports.directory_uuid_of(cx, directory, node);
+    // No member is suspended during a change, so new owners may have copied from an emptied directory.
+    let is_lost = |named: &Voter| {
+        reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
+    };
+    let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
+    let next = if !replaced.is_empty() {
+        config.naming(&replaced, config.note.clone())
+    } else if config.phase == Phase::Moving {
+        config.switched(uuid)
+    } else if directories.any(is_lost) {
+        raise_version_floors(cx, config.settled(uuid))
+    } else {
+        config.settled(uuid)
+    };
+    agreement.propose(cx, &next, None);
+}
+
+/// True if every participant has adopted the current phase, and has pulled its new ranges. A member that is
+/// being rebuilt must report like any other, but the change does not wait for its rebuild.
+fn is_phase_done(cx: &Cx<'_>, reports: &Reports, transfers: &TransferQueue) -> bool {
+    let needs_no_data = cx.cluster.config.phase != Phase::Moving;
+    reports.participants().iter().all(|node| {
+        if *node == cx.cluster.me {
+            let own = transfers.progress(Reason::RingChange);
+            return needs_no_data || own.done == own.total;
+        }
+        let report = reports.of(*node);
+        report.is_some_and(|report| needs_no_data || report.done == report.total)
+    })
+}
+
+/// Returns the joining members whose data directory was replaced during the ring change.
+///
+/// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
+/// new directory had copied their records. So the new directory is recorded in a configuration of its
+/// own, which invalidates all open Paxos rounds and restarts the transfers.
+fn replaced_directories(cx: &Cx<'_>, reports: &Reports) -> Vec<Voter> {
+    let config = &cx.cluster.config;
+    let all = config.joining_or_leaving.iter();
+    let joining =
+        all.filter(|named| config.phase == Phase::Moving && config.directory(named.node).is_none());
+    let replaced = |named: &Voter| {
+        let uuid = if named.node == cx.cluster.me {
+            cx.replica.identity().uuid
+        } else {
+            NodeUuid::new(reports.of(named.node)?.uuid)
+        };
+        (uuid != named.uuid).then_some(Voter { uuid, ..*named })
+    };
+    joining.filter_map(replaced).collect()
+}

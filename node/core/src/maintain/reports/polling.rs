@@ -1,0 +1,150 @@
+//! Decides when a node asks the other members for their progress.
+//!
+//! Members report their progress only to their neighbours, so a node of a large cluster knows few reports.
+//! Two kinds of nodes need more, and poll for them: the first voters during a ring change, which propose its
+//! steps, and a node that an operator asks. The operator's request waits for the answers.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Phase};
+use quorate_wire::{RingRequest, Timed};
+
+use super::Reports;
+use crate::{
+    message::{
+        Principal, RpcId,
+        ring::{Progress, RingMessage},
+    },
+    runtime::context::{Cx, Origin},
+};
+
+/// The id of a report that asks for one in return.
+const POLL: RpcId = RpcId(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node goes on polling after an operator's request, which is usually repeated.
+const OPERATOR_TIME: Duration = Duration::from_secs(3);
+/// During a ring change, this many voters poll. With two, the change goes on if one is cut off.
+const POLLING_VOTERS: usize = 2;
+
+/// When this node polls, and who waits for the answers.
+#[derive(Debug, Default)]
+pub(crate) struct Polling {
+    /// `None` if the next poll is due at once.
+    next: Option<Instant>,
+    for_operator_until: Option<Instant>,
+    waiting: Vec<WaitingRequest>,
+}
+
+/// An operator's request that waits for reports.
+#[derive(Debug)]
+pub(crate) struct WaitingRequest {
+    pub(crate) origin: Origin,
+    pub(crate) principal: Principal,
+    pub(crate) request: Timed<RingRequest>,
+    until: Instant,
+}
+
+impl Polling {
+    /// Polls the members, if that is due. A poll carries this node's `own` report.
+    pub(crate) fn poll_if_due(&mut self, cx: &mut Cx<'_>, reports: &Reports, own: &Progress) {
+        let cluster = cx.cluster;
+        let now = cx.now.mono;
+        let voters = cluster.config.voters.iter().map(|voter| voter.node);
+        let mut first = voters
+            .filter(|node| cluster.is_up(*node))
+            .take(POLLING_VOTERS);
+        let proposes =
+            cluster.config.phase != Phase::Stable && first.any(|node| node == cluster.me);
+        let is_for_operator = self.is_for_operator(now);
+        if Some(now) < self.next || !(proposes || is_for_operator) {
+            return;
+        }
+        self.next = Some(now + POLL_INTERVAL);
+        let mut members = polled_members(cx);
+        members.retain(|node| is_for_operator || reports.participants.contains(node));
+        for node in members {
+            cx.send_ring_message(node, POLL, RingMessage::Beat(*own));
+        }
+    }
+
+    pub(crate) const fn poll_soon(&mut self) {
+        self.next = None;
+    }
+
+    /// Keeps an operator's request if it has to wait for reports, and then returns true.
+    pub(crate) fn defer(
+        &mut self,
+        cx: &Cx<'_>,
+        reports: &mut Reports,
+        origin: Origin,
+        principal: &Principal,
+        request: &Timed<RingRequest>,
+    ) -> bool {
+        let needs_reports = matches!(
+            request.action,
+            RingRequest::Plan | RingRequest::Commit { .. } | RingRequest::Transfers
+        );
+        if !needs_reports || !self.poll_for_operator(cx, reports) {
+            return false;
+        }
+        // The request keeps the rest of its time.
+        let mut request = request.clone();
+        let share_ms = request.timeout_ms / 4;
+        request.timeout_ms -= share_ms;
+        let wait = Duration::from_millis(share_ms.into()).min(cx.limits.status_wait);
+        self.waiting.push(WaitingRequest {
+            origin,
+            principal: principal.clone(),
+            request,
+            until: cx.now.mono + wait,
+        });
+        true
+    }
+
+    /// Polls for an operator. Returns true if reports are still missing.
+    fn poll_for_operator(&mut self, cx: &Cx<'_>, reports: &mut Reports) -> bool {
+        let now = cx.now.mono;
+        let members = polled_members(cx);
+        if !self.is_for_operator(now) && !members.is_empty() {
+            // These may be hours old.
+            for node in members {
+                reports.latest.remove(&node);
+            }
+            self.poll_soon();
+            reports.report_soon(now);
+        }
+        self.for_operator_until = Some(now + OPERATOR_TIME);
+        lacks_reports(cx, reports)
+    }
+
+    /// Returns the requests that need wait no longer.
+    pub(crate) fn take_ready(&mut self, cx: &Cx<'_>, reports: &Reports) -> Vec<WaitingRequest> {
+        let has_all = !self.waiting.is_empty() && !lacks_reports(cx, reports);
+        let is_ready = |waiting: &mut WaitingRequest| has_all || waiting.until <= cx.now.mono;
+        self.waiting.extract_if(.., is_ready).collect()
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        self.waiting.iter().map(|waiting| waiting.until).min()
+    }
+
+    fn is_for_operator(&self, now: Instant) -> bool {
+        Some(now) < self.for_operator_until
+    }
+}
+
+/// Returns the other members that are up. None in a small cluster, where all send their reports unasked.
+fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
+    let cluster = cx.cluster;
+    let mut members = cluster.config.concerned();
+    members
+        .retain(|node| !cluster.gossip.is_small() && *node != cluster.me && cluster.is_up(*node));
+    members
+}
+
+fn lacks_reports(cx: &Cx<'_>, reports: &Reports) -> bool {
+    polled_members(cx)
+        .iter()
+        .any(|node| reports.of(*node).is_none())
+}
