@@ -1,4 +1,5 @@
-//! Read repair: sends the merged result of a read to the replicas that returned stale data.
+//! Read repair: sends the merged result of a read to the replicas that returned stale data (Dynamo,
+//! section 5).
 //!
 //! Replicas merge a repair into their own record, so a repair cannot overwrite a newer write.
 //!
@@ -33,47 +34,50 @@ use crate::{
     storage::format::{self, Record},
 };
 
-impl ReadOp {
-    /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
-    /// A feed shows such values, so a later page could bring it back.
-    fn has_expired_leftover(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
-        let is_removed = |dot| {
-            merged
-                .siblings()
-                .any(|(of, sibling)| of == dot && sibling.value.is_none())
+/// Compares each replica's response with `merged`, the merge of all responses. A response of `None` means
+/// that the replica has no record.
+fn plan_repair<'a>(
+    responses: impl IntoIterator<Item = (NodeId, Option<&'a VersionSet>)>,
+    merged: &VersionSet,
+) -> RepairPlan {
+    let mut plan = RepairPlan::default();
+    for (node, response) in responses {
+        let is_current = match response {
+            Some(versions) => same_versions_and_vector(versions, merged),
+            None => merged.version_vector().is_empty(),
         };
-        !self.notifiers().is_empty()
-            && outline
-                .siblings()
-                .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
+        if is_current {
+            plan.holders.insert(node);
+        } else {
+            plan.stale.push(node);
+        }
     }
+    plan
+}
 
+/// True if two states have the same versions and the same version vector.
+fn same_versions_and_vector(a: &VersionSet, b: &VersionSet) -> bool {
+    let dots = |(dot, _)| dot;
+    a.version_vector() == b.version_vector() && a.siblings().map(dots).eq(b.siblings().map(dots))
+}
+
+#[derive(Debug, Default)]
+struct RepairPlan {
+    /// The replicas that already have the merged record.
+    holders: BTreeSet<NodeId>,
+    /// The replicas to which it must be sent.
+    stale: Vec<NodeId>,
+}
+
+impl ReadOp {
     /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
-        let behind = |known: &FetchedCopy| match known.version_set() {
-            Some(outline) => {
-                !same_versions_and_vector(outline, &merged)
-                    || self.has_expired_leftover(outline, &merged)
-            }
-            None => !merged.version_vector().is_empty(),
-        };
-        let mut holders = BTreeSet::new();
-        let mut stale = Vec::new();
-        for (node, copy) in self.copies() {
-            if !self.fallbacks.contains(&node) && self.repair_quorum.has_voter(node) {
-                if behind(copy) {
-                    stale.push(node);
-                } else {
-                    holders.insert(node);
-                }
-            }
-        }
-        // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
-        let recovery = self.own_suspect
-            && self.damage.is_some()
-            && cx.cluster.is_owned_here(&self.record_key)
-            && self.others_answered(cx);
+        let RepairPlan {
+            mut holders,
+            mut stale,
+        } = plan_repair(self.replica_responses(&merged), &merged);
+        let recovery = self.recovers_local_record(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
@@ -91,6 +95,10 @@ impl ReadOp {
                     .filter(|node| !holders.contains(node) && !self.has_answered(*node)),
             );
         }
+        debug_assert!(
+            stale.iter().all(|node| !holders.contains(node)),
+            "a replica that needs repair does not count as having the result"
+        );
         if stale.is_empty() && !blocking {
             return self.end(cx, Ok(&merged));
         }
@@ -177,14 +185,53 @@ impl ReadOp {
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
     }
 
-    /// True if every other replica, in every site, has sent an answer that counts.
-    fn others_answered(&self, cx: &Cx<'_>) -> bool {
-        let all = Quorum::all_of(cx.cluster.owners(&self.record_key));
-        all.is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
+    /// Returns the responses that can be repaired, which excludes those of fallbacks. A record that a feed
+    /// must not see again is treated as missing.
+    fn replica_responses(
+        &self,
+        merged: &VersionSet,
+    ) -> impl Iterator<Item = (NodeId, Option<&VersionSet>)> {
+        let of_replicas = self.copies().filter(|(node, _)| self.is_repairable(*node));
+        of_replicas.map(move |(node, copy)| {
+            let is_usable = |found: &&VersionSet| !self.has_expired_leftover(found, merged);
+            (node, copy.version_set().filter(is_usable))
+        })
+    }
+
+    fn is_repairable(&self, node: NodeId) -> bool {
+        !self.fallbacks.contains(&node) && self.repair_quorum.has_voter(node)
+    }
+
+    /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
+    /// A feed shows such values, so a later page could bring it back.
+    fn has_expired_leftover(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
+        let is_removed = |dot| {
+            merged
+                .siblings()
+                .any(|(of, sibling)| of == dot && sibling.value.is_none())
+        };
+        !self.notifiers().is_empty()
+            && outline
+                .siblings()
+                .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
+    }
+
+    /// True if the local record is corrupt, and every other replica, in every site, has responded since.
+    fn recovers_local_record(&self, cx: &Cx<'_>) -> bool {
+        // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
+        self.own_suspect
+            && self.damage.is_some()
+            && cx.cluster.is_owned_here(&self.record_key)
+            && Quorum::all_of(cx.cluster.owners(&self.record_key))
+                .is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
     }
 
     /// Handles the completion of a repair of the local record.
     pub(super) fn on_local_repair_done(&mut self, cx: &mut Cx<'_>) -> Flow {
+        assert!(
+            self.outdated_repairs <= self.own_repairs,
+            "outdated repairs are among the pending ones"
+        );
         self.own_repairs = self.own_repairs.saturating_sub(1);
         if self.outdated_repairs > 0 {
             self.outdated_repairs -= 1;
@@ -234,7 +281,7 @@ impl ReadOp {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();
         };
-        if self.fallbacks.contains(&node) || !self.repair_quorum.has_voter(node) {
+        if !self.is_repairable(node) {
             return self.wait();
         }
         let known = self.calls.answer(node).and_then(Answer::copy);
@@ -305,8 +352,46 @@ impl ReadOp {
     }
 }
 
-/// True if two states have the same versions and the same version vector.
-fn same_versions_and_vector(a: &VersionSet, b: &VersionSet) -> bool {
-    let dots = |(dot, _)| dot;
-    a.version_vector() == b.version_vector() && a.siblings().map(dots).eq(b.siblings().map(dots))
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::versions::tests::sample::{minter, put};
+
+    /// Returns for each response whether its replica is repaired.
+    fn repaired<const N: usize>(responses: [Option<&VersionSet>; N]) -> [bool; N] {
+        let mut merged = VersionSet::new();
+        for response in responses.into_iter().flatten() {
+            merged.merge(response).unwrap();
+        }
+        let nodes: [_; N] = std::array::from_fn(|at| NodeId::new(at.try_into().unwrap()));
+        let plan = plan_repair(nodes.into_iter().zip(responses), &merged);
+        let stale = nodes.map(|node| plan.stale.contains(&node));
+        assert_eq!(stale, nodes.map(|node| !plan.holders.contains(&node)));
+        stale
+    }
+
+    #[test]
+    fn read_repair_updates_replicas_that_missed_a_put_or_delete() {
+        let old = put(None, &mut minter(1), 1, &[], Some("old"));
+        for value in [Some("new"), None] {
+            let new = put(Some(&old), &mut minter(2), 2, &[&old], value);
+            assert_eq!(
+                repaired([Some(&old), Some(&new), None]),
+                [true, false, true]
+            );
+        }
+    }
+
+    #[test]
+    fn read_repair_updates_both_replicas_of_concurrent_versions() {
+        let [a, b] = [1, 2].map(|node| put(None, &mut minter(node), node.into(), &[], Some("v")));
+        assert_eq!(repaired([Some(&a), Some(&b)]), [true, true]);
+    }
+
+    #[test]
+    fn read_repair_skips_equal_replicas_and_absent_keys() {
+        let record = put(None, &mut minter(1), 1, &[], Some("v"));
+        assert_eq!(repaired([Some(&record), Some(&record)]), [false, false]);
+        assert_eq!(repaired([None, None]), [false, false]);
+    }
 }
