@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | version vectors and siblings | Dynamo 4.4; Preguiça et al., 2010 | [`model::versions`] |
 //! | quorum reads and writes | Dynamo 4.5 | `serve::get`, `serve::put` |
-//! | sloppy quorums, hinted handoff | Dynamo 4.6 | `serve::put::fallback`, `maintain::hints` |
+//! | sloppy quorums, hinted handoff | Dynamo 4.6 | `serve::put::replicate`, `maintain::hints` |
 //! | Merkle tree anti-entropy | Dynamo 4.7 | [`maintain::anti_entropy`] |
 //! | read repair | Dynamo 5 | `serve::get::plain::repair` |
 //! | strong buckets, ring changes | Paxos (Lamport, 1998) | `serve::strong`, `maintain::rebalance` |

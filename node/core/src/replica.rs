@@ -21,6 +21,7 @@ mod damage;
 mod entries;
 mod expiry;
 mod fallback_shards;
+mod fold;
 pub(crate) mod hash;
 mod held;
 mod hint_queries;
@@ -54,20 +55,16 @@ use quorate_wire::Limit;
 use self::{
     absence::{Watch, Watches},
     cache::RecordCache,
+    counter::Counters,
     damage::Damages,
     expiry::expire,
-    fallback_shards::FallbackShards,
     held::encode_record,
     hints::HintIndex,
     job::{ActiveKey, NextWrite, StoreWork, Waits},
     slice_state::{Load, Slice},
 };
 use crate::{
-    model::{
-        gc_epoch::GcEpoch,
-        limits::Limits,
-        versions::{Dot, Minter, counter::Answer},
-    },
+    model::{gc_epoch::GcEpoch, limits::Limits, versions::Minter},
     storage::{
         Command, RecordKey, Ticket, Unreadable,
         format::Record,
@@ -116,14 +113,7 @@ pub(crate) struct Replica {
     entries: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
-    /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
-    /// so they must become duplicates when they leave the list of their shard.
-    unanswered: BTreeMap<Dot, Answer>,
-    pub(crate) fallback_shards: FallbackShards,
-    /// See [`Limits::counter_listed`].
-    counter_listed: usize,
-    /// See [`Limits::counter_shards_max`].
-    counter_shards_max: usize,
+    pub(crate) counters: Counters,
     /// The depth of the Merkle trees.
     depth: Depth,
     /// For each Merkle leaf, how many writes of its records are in progress.
@@ -172,10 +162,7 @@ impl Replica {
             entries: BTreeMap::new(),
             cache: RecordCache::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits),
-            unanswered: BTreeMap::new(),
-            counter_listed: limits.counter_listed,
-            counter_shards_max: limits.counter_shards_max,
-            fallback_shards: FallbackShards::new(limits.hints_max),
+            counters: Counters::new(limits),
             depth: Depth::MIN,
             writing: BTreeMap::new(),
             tickets: <_>::default(),
@@ -440,7 +427,7 @@ impl Replica {
     pub(crate) fn on_gap_opened(&mut self, tickets: &mut u64) {
         self.forget_cached();
         // The lost records may have had the only trace of this node's latest dots.
-        self.retire_actors();
+        self.minter.retire_actors();
         self.last_before_gap = Ticket(*tickets);
         let mut entries = std::mem::take(&mut self.entries);
         for (location, entry) in &mut entries {

@@ -18,13 +18,14 @@ use super::{
 use crate::{
     model::gate::FIELD_DELTAS,
     model::versions::{
-        Admission, Coordinated, OpId, VersionSet, VersionWrite,
-        counter::Answer,
+        Admission, Coordinated, OpId, ReceiveError, Received, VersionSet, VersionWrite,
+        counter::{Answer, Counting},
         mode::{
             Effect, document, lww,
             restore::{self, Restoration, Shape},
             set, siblings,
         },
+        receive, receive_under,
     },
     storage::format,
 };
@@ -55,7 +56,11 @@ impl Replica {
         location: &Location,
         mut intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
-        self.build_on_delivered_hint(location, &mut intent);
+        if location.is_hint() {
+            let gc_epoch = self.gc_epoch(location.key.token);
+            self.counters
+                .build_on_delivered_hint(location, gc_epoch, &mut intent);
+        }
         let suspect = entry.latest.is_suspect() && !self.damages.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
             (Held::Unreadable, None) if suspect => return Err(Refusal::Unreadable),
@@ -84,7 +89,7 @@ impl Replica {
         named.push(write.op);
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
         // A delta would lack the operation ids of all but the first value of a restore.
-        let has_one_op = intent.restoration.is_none();
+        let has_one_op = !matches!(intent.effect, Effect::Restore(_));
         let omits_fields = FIELD_DELTAS.is_open(intent.cluster_version);
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
@@ -111,7 +116,7 @@ impl Replica {
                 };
                 // A rejected increment has never left this node, so it needs no tracking.
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms)
-                    .inspect_err(|_| self.record_increment_outcome(dot, Answer::Acknowledged))?;
+                    .inspect_err(|_| self.counters.record_outcome(dot, Answer::Acknowledged))?;
                 let done = Done::Coordinated {
                     dot: Some(dot),
                     changes: count,
@@ -185,11 +190,38 @@ impl Replica {
             Effect::DeleteCounter => {
                 self.apply_counter_write(location, local, &write, admission, None)
             }
-            Effect::Restore => {
-                let restoration = intent.restoration.expect("a restore has its values");
+            Effect::Restore(restoration) => {
                 self.restore(location, local, write, admission, &restoration)
             }
         }
+    }
+
+    fn apply_counter_write(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        write: &VersionWrite,
+        admission: &Admission,
+        counting: Option<Counting>,
+    ) -> Result<Coordinated, Refusal> {
+        admission.check(local, write)?;
+        let gc_epoch = self.gc_epoch(location.key.token);
+        self.counters
+            .apply(&mut self.minter, location, gc_epoch, local, write, counting)
+    }
+
+    /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
+    /// fallback does not rely on it to know its last dot.
+    pub(super) fn merge_received(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        incoming: VersionSet,
+    ) -> Result<Received, ReceiveError> {
+        if location.is_hint() && incoming.counter().is_some() {
+            return receive_under(None, local, incoming, &mut self.minter);
+        }
+        receive(local, incoming, &mut self.minter)
     }
 
     /// Replaces all values of a key with those from a backup.

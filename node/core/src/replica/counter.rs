@@ -1,34 +1,58 @@
-//! Changes a counter on this replica: increments, deletes, and the votes and commits of folds.
+//! Applies increments and deletes to counters, and keeps the state that this needs besides their records.
+
+use std::collections::BTreeMap;
 
 use quorate_wire::Limit;
 
 use super::{
-    Replica,
-    fallback_shards::LastWrite,
-    held::encode_record,
-    job::{ActiveKey, Caller, FoldVote, Intent, Refusal, Waits},
+    fallback_shards::{FallbackShards, LastWrite},
+    job::{Intent, Refusal},
     location::Location,
 };
-use crate::model::versions::{
-    Actor, Admission, Coordinated, Dot, ReceiveError, Received, Rule, VersionSet, VersionWrite,
-    counter::{Answer, Base, Counter, CounterRefusal, Counting, End, Increment},
-    receive, receive_under,
+use crate::model::{
+    gc_epoch::GcEpoch,
+    limits::Limits,
+    versions::{
+        Actor, Coordinated, Dot, Minter, Rule, VersionSet, VersionWrite,
+        counter::{Answer, Counter, CounterRefusal, Counting, End, Increment},
+    },
 };
 
 /// The most increments without an acknowledgement that a node remembers. Then it ends all its shards.
 const UNANSWERED_MAX: usize = 16_384;
 
-impl Replica {
+#[derive(Debug)]
+pub(crate) struct Counters {
+    /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
+    /// so they must become duplicates when they leave the list of their shard.
+    unanswered: BTreeMap<Dot, Answer>,
+    pub(crate) fallback_shards: FallbackShards,
+    /// See [`Limits::counter_listed`].
+    listed: usize,
+    /// See [`Limits::counter_shards_max`].
+    shards_max: usize,
+}
+
+impl Counters {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            unanswered: BTreeMap::new(),
+            fallback_shards: FallbackShards::new(limits.hints_max),
+            listed: limits.counter_listed,
+            shards_max: limits.counter_shards_max,
+        }
+    }
+
     /// Applies an increment, or a delete if there is no `counting`, to the merged state of the key.
-    pub(super) fn apply_counter_write(
+    pub(super) fn apply(
         &mut self,
+        minter: &mut Minter,
         location: &Location,
+        gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
         write: &VersionWrite,
-        admission: &Admission,
         counting: Option<Counting>,
     ) -> Result<Coordinated, Refusal> {
-        admission.check(local, write)?;
         let mut counter = local
             .and_then(VersionSet::counter)
             .cloned()
@@ -54,20 +78,21 @@ impl Replica {
         admitted.map_err(Refusal::from)?;
         if self.unanswered.len() >= UNANSWERED_MAX {
             // No increment leaves the list of a shard that has ended.
-            self.retire_actors();
+            minter.retire_actors();
             self.unanswered.clear();
         }
         counter.expire(write.now_ms);
         let fresh = counting.map_or(End::NEVER, |counting| {
             counter.fresh_end(write.now_ms, counting.lifetime)
         });
-        let (actor, rule) = self.choose_counter_actor(location, local, &counter, fresh)?;
+        let (actor, rule) =
+            self.choose_actor(minter, location, gc_epoch, local, &counter, fresh)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
                 return Err(Refusal::Limit(Limit::ClocksCompared));
             }
-            if !counter.has_room_for(actor, self.counter_shards_max) {
+            if !counter.has_room_for(actor, self.shards_max) {
                 return Err(Refusal::CounterFull);
             }
             counter.enter_window(actor, fresh);
@@ -76,7 +101,7 @@ impl Replica {
                 increment,
                 at_ms,
                 write.repeated,
-                self.counter_listed,
+                self.listed,
                 |dot| self.increment_outcome(dot),
             )?;
             self.unanswered.insert(dot, Answer::Open);
@@ -86,7 +111,6 @@ impl Replica {
             counter.next_dot(actor)
         };
         if location.is_hint() {
-            let gc_epoch = self.gc_epoch(location.key.token);
             let last = LastWrite {
                 dot,
                 gc_epoch,
@@ -104,16 +128,17 @@ impl Replica {
     }
 
     /// Returns the actor of a write that must end by `fresh`, and why it is a new one.
-    fn choose_counter_actor(
-        &mut self,
+    fn choose_actor(
+        &self,
+        minter: &mut Minter,
         location: &Location,
+        gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
         counter: &Counter,
         fresh: End,
     ) -> Result<(Actor, Option<Rule>), Refusal> {
         let proof;
         let vector = if location.is_hint() {
-            let gc_epoch = self.gc_epoch(location.key.token);
             proof = local.and_then(|hint| {
                 self.fallback_shards
                     .last_own_dot_vector(&location.key, gc_epoch, hint)
@@ -122,7 +147,7 @@ impl Replica {
         } else {
             local.map(VersionSet::version_vector)
         };
-        let uuid = self.minter.uuid();
+        let uuid = minter.uuid();
         let vector = vector.filter(|vector| {
             let (epoch, _) = vector.highest(uuid);
             let actor = Actor { uuid, epoch };
@@ -131,7 +156,7 @@ impl Replica {
                 counter.lacks_duplicates_for(actor, |dot| self.increment_outcome(dot));
             !lacks_duplicates && !counter.outlasts(actor, fresh)
         });
-        let actor = self.minter.actor(vector);
+        let actor = minter.actor(vector);
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
     }
 
@@ -140,26 +165,13 @@ impl Replica {
         answer.copied().unwrap_or(Answer::Acknowledged)
     }
 
-    /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
-    /// fallback does not rely on it to know its last dot.
-    pub(super) fn merge_received(
-        &mut self,
-        location: &Location,
-        local: Option<&VersionSet>,
-        incoming: VersionSet,
-    ) -> Result<Received, ReceiveError> {
-        if location.is_hint() && incoming.counter().is_some() {
-            return receive_under(None, local, incoming, &mut self.minter);
-        }
-        receive(local, incoming, &mut self.minter)
-    }
-
     /// Lets the write of a fallback build on the hint that it has delivered last, if that is of a counter.
-    pub(super) fn build_on_delivered_hint(&self, location: &Location, intent: &mut Intent) {
-        if !location.is_hint() {
-            return;
-        }
-        let gc_epoch = self.gc_epoch(location.key.token);
+    pub(super) fn build_on_delivered_hint(
+        &self,
+        location: &Location,
+        gc_epoch: GcEpoch,
+        intent: &mut Intent,
+    ) {
         let at_ms = intent.write.written_at_ms;
         let kept = self
             .fallback_shards
@@ -171,74 +183,10 @@ impl Replica {
     }
 
     /// Records how the write with this dot has ended, if it is an increment.
-    pub(crate) fn record_increment_outcome(&mut self, dot: Dot, answer: Answer) {
+    pub(crate) fn record_outcome(&mut self, dot: Dot, answer: Answer) {
         if self.unanswered.remove(&dot).is_some() && answer == Answer::Missing {
             self.unanswered.insert(dot, answer);
         }
-    }
-
-    /// Returns a number for a round of folding that this data directory has never used, and that is higher
-    /// than all that it has. `None` if there is none now.
-    pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
-        let is_own = self.minter.uuid() == self.identity.uuid;
-        is_own.then(|| self.minter.take().ok())?
-    }
-
-    /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
-    pub(super) fn vote_on_fold(
-        &mut self,
-        entry: &mut ActiveKey,
-        location: &Location,
-        caller: Caller,
-        vote: &FoldVote,
-    ) -> Waits {
-        let base = &vote.base;
-        let uuid = self.minter.uuid();
-        self.update_intact_counter(entry, location, caller, |counter| {
-            let is_counting = counter
-                .newest_of(uuid)
-                .is_some_and(|own| base.names.contains(&own));
-            let is_in_turn =
-                counter.voted == base.round || counter.voted < base.round && vote.is_first;
-            let agrees = is_in_turn && !is_counting && counter.part(base) == Some(vote.part);
-            counter.voted = base.round;
-            agrees
-        })
-    }
-
-    /// Commits a fold. The counter may have changed since the votes, but not its folded part.
-    pub(super) fn commit_fold(
-        &mut self,
-        entry: &mut ActiveKey,
-        location: &Location,
-        caller: Caller,
-        base: Base,
-    ) -> Waits {
-        self.update_intact_counter(entry, location, caller, |counter| counter.commit(base))
-    }
-
-    /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.
-    fn update_intact_counter(
-        &mut self,
-        entry: &mut ActiveKey,
-        location: &Location,
-        caller: Caller,
-        change: impl FnOnce(&mut Counter) -> bool,
-    ) -> Waits {
-        let sound = entry
-            .latest
-            .version_set()
-            .filter(|_| !entry.latest.is_suspect());
-        let mut counter = sound.and_then(VersionSet::counter).cloned();
-        let Some(counter) = counter.take_if(change) else {
-            self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
-            return Waits::No;
-        };
-        if sound.and_then(VersionSet::counter) == Some(&counter) {
-            return Waits::ForPendingWrites;
-        }
-        entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);
-        Waits::ForNextWrite
     }
 }
 

@@ -135,12 +135,4 @@ impl Replica {
             }
         }
     }
-
-    /// Retires all actors that this node has used so far, as a restart does. The next write of every key
-    /// then gets a new actor ([`Rule::Restart`](crate::model::versions::Rule::Restart)).
-    pub(super) fn retire_actors(&mut self) {
-        let end = self.minter.lease_end();
-        let start = self.minter.take().map_or(end, |used| used + 1);
-        self.minter = Minter::new(self.minter.uuid(), start, end);
-    }
 }

@@ -23,7 +23,7 @@ use crate::{
         versions::{
             Admission, Dot, Rule, VersionSet, VersionVector, VersionWrite,
             counter::Base,
-            mode::{Effect, document::edit::EditKind, restore::Restoration},
+            mode::{Effect, document::edit::EditKind},
             strong::Round,
         },
     },
@@ -160,8 +160,6 @@ impl Caller {
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
     pub(crate) effect: Effect,
-    /// Present if the effect is a restore.
-    pub(crate) restoration: Option<Arc<Restoration>>,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an

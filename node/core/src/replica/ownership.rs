@@ -85,7 +85,8 @@ impl Replica {
         record: &Bytes,
     ) {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
-            self.fallback_shards
+            self.counters
+                .fallback_shards
                 .keep_delivered_hint(&location.key, hint, record.len());
         }
         self.delete_if_unchanged(tickets, entry, location, caller, record, None);

@@ -169,7 +169,7 @@ impl Replica {
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn on_disk_full(&mut self, tickets: &mut u64, ticket: Ticket) {
-        self.retire_actors();
+        self.minter.retire_actors();
         let StoreWork::Records { records, .. } = self.release_write_ticket(ticket) else {
             self.extending = false;
             return;

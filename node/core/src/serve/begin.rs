@@ -23,7 +23,7 @@ use crate::{
         feed::{page::FeedOp, wait::WaitOp},
         get, page,
         put::{
-            CoordinatorRole, WriteOp,
+            self, Coordinator, CoordinatorRole,
             forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
         },
         range::{listing::ListingOp, query::QueryOp},
@@ -365,9 +365,8 @@ fn begin_write(
             return Ok(());
         }
     };
-    let mut op = WriteOp::new(cx, handle, origin, write, role, deadline)?;
-    op.start(cx, original);
-    operations.register(handle, op);
+    let coordinator = Coordinator::new(cx, handle, origin, write, original, role, deadline)?;
+    operations.register(handle, put::start(cx, coordinator)?);
     Ok(())
 }
 
@@ -378,7 +377,7 @@ fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -
     let owners = cx.cluster.serving_owners(&write.record_key);
     // This node sends a write to itself only after it has asked them. A write that is sent again may have
     // waited for the same owners already, and a second wait would use up its time.
-    sender != cx.cluster.me && !write.is_resent && owners.iter().any(may_answer)
+    sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_answer)
 }
 
 /// Returns the role in which this node coordinates a write, or None if another node should.

@@ -438,7 +438,7 @@ impl PageOp {
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
-                cx.replica.record_increment_outcome(dot, answer);
+                cx.replica.counters.record_outcome(dot, answer);
             }
         }
         let replicas = self

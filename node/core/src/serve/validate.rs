@@ -7,12 +7,10 @@
 
 mod restore;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update, WriteBasis,
-    WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
+    BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, Update,
+    WriteBasis, WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -28,7 +26,7 @@ use crate::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, Effect, EffectOf, Protocol, TtlStart, restore::Restoration},
+            mode::{self, Effect, Protocol, TtlStart},
             strong::{self, apply},
         },
     },
@@ -69,10 +67,6 @@ pub(crate) struct EventualWrite {
     pub(crate) value: Option<Bytes>,
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: Effect,
-    /// Present if the effect is a restore.
-    pub(crate) restoration: Option<Arc<Restoration>>,
-    /// True if an earlier attempt may have been applied, and not only the operation id be old.
-    pub(crate) is_resent: bool,
     pub(crate) precondition: Precondition,
     pub(crate) timing: Timing,
     /// W and PW.
@@ -271,7 +265,7 @@ pub(crate) fn check_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), Err
 fn validate_eventual(
     parts: CommonParts,
     request: &mut WriteRequest,
-    effect_of: EffectOf,
+    effect_of: impl FnOnce(&BucketInfo, &WriteRequest) -> Result<Effect, ErrorBody>,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
     let rules = parts.bucket.rules();
@@ -310,9 +304,6 @@ fn validate_eventual(
         request_hash: request_hash(request, Condition::None),
         value: request.value.clone(),
         content_type: request.content_type.clone(),
-        effect,
-        restoration: None,
-        is_resent: request.resent,
         precondition: match request.condition {
             Condition::None if !effect.rules().replaces_context && request.context.is_some() => {
                 Precondition::Match
@@ -321,6 +312,7 @@ fn validate_eventual(
             Condition::IfMatch => Precondition::Match,
             Condition::IfAbsent => Precondition::Absent,
         },
+        effect,
         timing,
         threshold: Threshold::write(info, request.w, request.pw),
         w,
@@ -365,8 +357,8 @@ fn validate_strong(
         expires_at_ms: timing.expires_at_ms,
         // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
-        may_run_elsewhere: timing.retry,
-        anchor: if timing.retry {
+        may_run_elsewhere: timing.retry.is_possible(),
+        anchor: if timing.retry.is_possible() {
             apply::Anchor::Nothing
         } else {
             apply::Anchor::Now

@@ -139,7 +139,7 @@ pub(crate) fn mark_away_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Op
 
 /// Records on disk that this node no longer holds records from its previous ring membership.
 pub(crate) fn clear_away_mark(cx: &mut Cx<'_>) {
-    cx.replica.fallback_shards.clear();
+    cx.replica.counters.fallback_shards.clear();
     let gc_epochs = &mut cx.replica.gc_epochs;
     let left = gc_epochs.left_at();
     gc_epochs.clear_left_ring();

@@ -170,7 +170,7 @@ impl Directory {
         self.quarantine.records += kept.count() as u64;
         if then.is_none() {
             // After this last page, no record from an earlier ring membership is left.
-            cx.replica.fallback_shards.clear();
+            cx.replica.counters.fallback_shards.clear();
             let gc_epochs = &mut cx.replica.gc_epochs;
             gc_epochs.clear_left_ring();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));

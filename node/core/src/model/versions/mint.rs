@@ -77,6 +77,14 @@ impl Minter {
         self.lease_end
     }
 
+    /// Retires all actors that this node has used so far, as a restart does. The next write of every key
+    /// then gets a new actor ([`Rule::Restart`]).
+    pub(crate) fn retire_actors(&mut self) {
+        let end = self.lease_end;
+        let start = self.take().map_or(end, |used| used + 1);
+        *self = Self::new(self.uuid(), start, end);
+    }
+
     /// Returns an actor epoch that this data directory has never used.
     ///
     /// # Errors

@@ -53,8 +53,8 @@ pub(crate) const fn of(bucket: &BucketInfo) -> &'static BucketRules {
 
 impl Effect {
     /// Returns what this write demands of its coordinator.
-    pub(crate) const fn rules(self) -> WriteRules {
-        match self {
+    pub(crate) const fn rules(&self) -> WriteRules {
+        match *self {
             Self::AddSibling | Self::UpdateSiblings | Self::AddMember | Self::DeleteCounter => {
                 WriteRules::PUT
             }
@@ -62,7 +62,7 @@ impl Effect {
             Self::Overwrite => lww::OVERWRITE,
             Self::Increment(_) => counter::INCREMENT,
             Self::EditDocument(edit) => document::write_rules(edit),
-            Self::Restore => restore::RESTORE,
+            Self::Restore(_) => restore::RESTORE,
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl EventualWrite {
-    pub(super) const fn reads_like_get(&self) -> bool {
+    const fn reads_like_get(&self) -> bool {
         matches!(self.effect.rules().first_read, FirstRead::LikeGet { .. })
     }
 
@@ -50,7 +50,7 @@ impl EventualWrite {
         // forgotten.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let rules_of_write = self.effect.rules();
-        let least_ms = if rules_of_write.may_be_backdated && self.timing.retry {
+        let least_ms = if rules_of_write.may_be_backdated && self.timing.retry.is_possible() {
             0
         } else if rules_of_write.keeps_date {
             sent_ms
@@ -66,21 +66,20 @@ impl EventualWrite {
             value: self.value.clone(),
             content_type: self.content_type.clone(),
             written_at_ms: self.timing.issued_ms.max(least_ms),
-            sent_ms: self.timing.retry.then_some(sent_ms),
+            sent_ms: self.timing.retry.is_possible().then_some(sent_ms),
             expires_at_ms: self.timing.expires_at_ms,
             stamp,
             repeated: match rules.retries {
-                Retries::Subtracted => self.is_resent,
+                Retries::Subtracted => self.timing.retry.is_resent(),
                 Retries::Merged if is_as_new => false,
-                Retries::Merged | Retries::Excluded => self.timing.keeps_stamp,
+                Retries::Merged | Retries::Excluded => self.timing.retry.keeps_stamp(),
             },
             now_ms,
         };
         Ok(Intent {
             is_known_absent: false,
             write: version,
-            effect: self.effect,
-            restoration: self.restoration.clone(),
+            effect: self.effect.clone(),
             base,
             gc_epoch,
             cluster_version: cx.cluster.version(),

@@ -1,29 +1,34 @@
-//! Replicates a write to the key's owners in every site, and counts their acknowledgements.
+//! The last phase of a write: sends a record to its replicas until W nodes have acknowledged it.
 //!
-//! To save bandwidth between sites, the coordinator sends the record to one owner in each remote site,
-//! which relays it unchanged to the other owners there. Acknowledgements and retransmissions bypass the
-//! relay. A remote copy that the quorum does not require is sent only once and has no fallback; if the
-//! message is lost, anti-entropy repairs that replica.
+//! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
+//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `routes` deals with
+//! sites and zones.
 //!
 //! Unlike most requests to several nodes, replication does not use `Gather`: each destination has its
 //! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
 //! ring changes.
 
+mod acks;
+mod fallback;
+mod routes;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use litemap::LiteMap;
+use quorate_gossip::Instant;
 use quorate_ring::NodeId;
+use quorate_wire::Limit;
 
-use super::{PendingCopy, WriteOp, WritePhase, fallback};
+use self::acks::Ack;
+pub(super) use self::{acks::Acks, routes::Routes};
 use crate::{
-    effect::{activity::timeline::CallKind, notice::MissingBase},
-    message::{Class, Message, Relay, Verdict},
-    model::quorum::Nodes,
-    replica::{Held, Job, Stored},
+    effect::notice::MissingBase,
+    message::{Message, Verdict},
+    model::quorum::Quorum,
     runtime::{
         context::Cx,
-        operation::{Flow, Operation as _, Reply, ReplyBody},
+        operation::{Reply, ReplyBody},
         resend::Resend,
     },
     serve::peers::repair_lagging,
@@ -34,124 +39,88 @@ use crate::{
 const RESEND_BACKOFF_MIN: Duration = Duration::from_millis(25);
 const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
 
-impl WriteOp {
-    /// Sends the record, or else its `delta`, to every owner that has not stored it yet.
-    pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
-        let cluster = cx.cluster;
-        let mut owners: Nodes = self.quorum.voters().collect();
-        if cluster.has_several_sites() {
-            owners = cluster.owners_in_both_rings(&self.write.record_key).into();
+#[derive(Debug)]
+pub(super) struct Replication {
+    routes: Routes,
+    quorum: Quorum,
+    /// Whether fallbacks may stand in for unavailable replicas.
+    sloppy: bool,
+    deadline: Instant,
+    waiting: LiteMap<NodeId, PendingCopy>,
+    acks: Acks,
+    /// The fallbacks that were asked, each with the replica it replaces.
+    fallbacks: LiteMap<NodeId, NodeId>,
+    /// Until when a write that has met its quorum waits for a copy in another zone.
+    zone_deadline: Option<Instant>,
+}
+
+/// A copy that was sent to a replica or fallback, and is not acknowledged yet.
+#[derive(Debug)]
+struct PendingCopy {
+    sent: Instant,
+    resend: Resend,
+    /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
+    fallback_at: Option<Instant>,
+    /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
+    after_refusal: Resend,
+    /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
+    /// not refused the copy.
+    limit: Option<Limit>,
+}
+
+impl Replication {
+    pub(super) fn new(routes: Routes, quorum: Quorum, sloppy: bool, deadline: Instant) -> Self {
+        Self {
+            routes,
+            quorum,
+            sloppy,
+            deadline,
+            waiting: LiteMap::new(),
+            acks: Acks::default(),
+            fallbacks: LiteMap::new(),
+            zone_deadline: None,
         }
-        owners.retain(|node| *node != cluster.me && !self.stored.contains(node));
-        let mut remote: LiteMap<&str, Nodes> = LiteMap::new();
-        let mut unreachable = Nodes::new();
-        for node in owners {
-            let is_needed = self.quorum.has_voter(node);
-            if is_needed {
+    }
+
+    /// Sends the record, or its `delta` if there is one, to every replica that has not stored it yet.
+    pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
+        let mut replicas = self.routes.replicas(cx.cluster, &self.quorum);
+        replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica(*node));
+        for &node in &replicas {
+            if self.quorum.has_voter(node) {
                 self.await_ack(cx, node);
             }
-            if cluster.is_in_remote_site(node) {
-                // A relayed message does not show whose answers the write waits for.
-                if is_needed {
-                    cx.out.activity.on_call(self.handle, node, CallKind::Write);
-                }
-                remote.entry(cluster.site_of(node)).or_default().push(node);
-            } else {
-                // Send the record even to an owner that seems out of reach, because it may be back. Its
-                // fallback is asked at once, so the write loses no time.
-                self.send_record_or_delta(cx, node, delta);
-            }
-            if is_needed && self.write.sloppy && !cluster.reaches(node) {
-                unreachable.push(node);
+        }
+        // Even a replica that seems unreachable gets the record, because it may be back. Its fallback is
+        // asked at once, so the write loses no time.
+        let remote = self.routes.send_in_site(cx, &replicas, &self.quorum, delta);
+        for &node in &replicas {
+            if self.sloppy && !cx.cluster.reaches(node) && self.quorum.has_voter(node) {
+                self.ensure_fallback(cx, node);
             }
         }
-        // The choice of a fallback depends on the zones of all other copies.
-        for node in unreachable {
-            self.ensure_fallback(cx, node);
-        }
-        for (_, owners) in remote {
-            self.relay_to_remote_site(cx, owners, delta);
+        for (_, replicas) in remote {
+            self.routes.relay(cx, replicas, delta);
         }
     }
 
-    /// Sends one message for the owners of another site. The same one relays all writes of a key while it is
-    /// up, so that deltas keep their order.
-    fn relay_to_remote_site(&self, cx: &mut Cx<'_>, mut owners: Nodes, delta: Option<&Bytes>) {
-        let first = owners.iter().position(|node| cx.cluster.reaches(*node));
-        let (WritePhase::Replicating { sent, .. }, Some(first)) = (&self.phase, first) else {
-            return;
-        };
-        let relay = owners.remove(first);
-        let message = Message::Relay(Box::new(Relay {
-            coordinator: cx.cluster.me,
-            onward: owners.into_vec(),
-            id: self.rpc,
-            epoch: cx.cluster.ring.epoch(),
-            key: self.write.record_key.clone(),
-            record: delta.unwrap_or(&sent.0).clone(),
-            gc_epoch: sent.1,
-        }));
-        cx.out.send(relay, Class::Data, message);
-    }
-
-    /// Starts to wait for one node's copy, with timers for resending and for a fallback.
-    pub(super) fn await_ack(&mut self, cx: &Cx<'_>, node: NodeId) {
-        let wait = cx.rpc_timeout(node);
-        let sent = cx.now.mono;
-        // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
-        let share = self.deadline.since(sent) / 4;
-        let mut resend = Resend::new(wait * 2);
-        resend.start(sent);
-        let copy = PendingCopy {
-            sent,
-            resend,
-            fallback_at: self.write.sloppy.then_some(sent + wait.min(share)),
-            after_refusal: Resend::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
-            limit: None,
-        };
-        self.waiting.insert(node, copy);
-    }
-
-    pub(super) fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
-        self.send_record_or_delta(cx, node, None);
-    }
-
-    /// Sends the record to a node, or to an owner its `delta`.
-    fn send_record_or_delta(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
-        let WritePhase::Replicating { sent, .. } = &self.phase else {
-            return;
-        };
-        let (bytes, gc_epoch) = sent;
-        let record_key = &self.write.record_key;
-        let id = self.rpc;
-        let message = match self.fallbacks.get(&node) {
-            None => cx
-                .cluster
-                .replicate_message(record_key, id, delta.unwrap_or(bytes), *gc_epoch),
-            Some(owner) => {
-                fallback::store_hint_message(cx, record_key, id, *owner, bytes, *gc_epoch)
-            }
-        };
-        cx.out.send(node, Class::Data, message);
-    }
-
-    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        if reply.id != self.rpc {
-            return self.wait();
-        }
+    /// Handles a node's response. Returns true if the node has acknowledged or rejected the record.
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> bool {
         match reply.body {
+            _ if reply.id != self.routes.rpc => {}
             ReplyBody::Message(Message::Replicated { verdict, .. }) => {
-                return self.on_replicated(cx, reply.from, &verdict);
+                self.on_replicated(cx, reply.from, &verdict);
+                return true;
             }
             ReplyBody::Stale if self.waiting.contains_key(&reply.from) => {
                 self.send_record(cx, reply.from);
             }
             ReplyBody::Message(_) | ReplyBody::Stale => {}
         }
-        self.wait()
+        false
     }
 
-    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &Verdict) -> Flow {
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &Verdict) {
         match *verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
@@ -164,7 +133,7 @@ impl WriteOp {
             }
             Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
-                    copy.fallback_at.take_if(|_| fallback::is_overload(limit));
+                    copy.fallback_at.take_if(|_| is_overload(limit));
                     copy.limit = Some(limit);
                     copy.resend
                         .set_due(cx.now.mono + copy.after_refusal.double_pause());
@@ -174,84 +143,51 @@ impl WriteOp {
                 self.waiting.remove(&from);
             }
         }
-        self.reply_if_quorum_met(cx)
     }
 
-    /// Records an acknowledgement. A duplicate changes nothing.
+    /// Records that a node has stored the record. A hint counts only if it is durable, and a node that has
+    /// ceased to be a replica does not count.
     pub(super) fn record_ack(&mut self, node: NodeId, durable: bool) {
-        if self.fallbacks.contains_key(&node) {
-            if durable {
-                self.hinted.insert(node);
-                self.durable.insert(node);
-            }
-            return;
-        }
-        if !self.quorum.has_voter(node) {
-            // The sender was an owner when it got the copy, but the ring has changed since.
-            return;
-        }
-        self.stored.insert(node);
-        if durable {
-            self.durable.insert(node);
+        match self.fallbacks.get(&node) {
+            Some(&owner) if durable => self.acks.insert(node, Ack::Hint { owner }),
+            None if self.quorum.has_voter(node) => self.acks.insert(node, Ack::Replica { durable }),
+            Some(_) | None => {}
         }
     }
 
-    pub(super) fn on_missing_base(&mut self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
-        if missing.id != self.rpc {
-            repair_lagging(cx, &self.write.record_key, missing);
-        } else if self.waiting.contains_key(&missing.replica) {
-            if let Some(latest) = &missing.latest {
-                self.update_record_to_send(cx, latest);
-            }
-            self.send_record(cx, missing.replica);
-        }
-        self.wait()
-    }
-
-    /// Reads the local record again after tombstone GC. The replicas would refuse one that was read before.
-    pub(super) fn reread_after_gc(&self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.phase, WritePhase::Replicating { .. }) {
-            cx.submit(self.handle, self.local_copy_location(), Job::ReadLatest);
-        }
-        self.wait()
-    }
-
-    /// Resends the local record, which was just read again, to the replicas that have not answered.
-    /// Sends nothing if the record no longer includes this write, because garbage collection or
-    /// quarantine has removed it.
-    pub(super) fn on_reread(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
-        if let Held::Present(latest) = held
-            && self.update_record_to_send(cx, latest)
-        {
-            for node in self.waiting.keys() {
-                self.send_record(cx, *node);
-            }
-        }
-        self.wait()
-    }
-
-    /// Makes the local record, which was read just now, the one to send. False if it lacks the write.
-    fn update_record_to_send(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
-        let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
+    /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
+    pub(super) fn check_complete(&mut self, cx: &Cx<'_>) -> bool {
+        if !self.acks.meet(&self.quorum) {
+            self.zone_deadline = None;
             return false;
-        };
-        let version_set = &latest.record.version_set;
-        let before = &stored.record.version_set;
-        // If the write had been applied before, it has no new dot.
-        let is_in = dot.map_or_else(
-            || {
-                version_set.knows(self.write.op).is_some()
-                    || version_set
-                        .version_vector()
-                        .dominates(before.version_vector())
-            },
-            |dot| version_set.version_vector().covers(dot),
-        );
-        if is_in {
-            let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
-            *sent = (latest.bytes.clone(), gc_epoch);
         }
-        is_in
+        !self.awaits_another_zone(cx)
+    }
+
+    /// Starts to wait for one node's copy, with timers for resending and for a fallback.
+    fn await_ack(&mut self, cx: &Cx<'_>, node: NodeId) {
+        let wait = cx.rpc_timeout(node);
+        let sent = cx.now.mono;
+        // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
+        let share = self.deadline.since(sent) / 4;
+        let mut resend = Resend::new(wait * 2);
+        resend.start(sent);
+        let copy = PendingCopy {
+            sent,
+            resend,
+            fallback_at: self.sloppy.then_some(sent + wait.min(share)),
+            after_refusal: Resend::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
+            limit: None,
+        };
+        self.waiting.insert(node, copy);
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let timers = self.waiting.values().map(|copy| {
+            let due = copy.resend.due();
+            copy.fallback_at.map_or(due, |at| at.min(due))
+        });
+        timers.chain(self.zone_deadline).min()
     }
 
     /// Sends the record again to each node whose timer is due.
@@ -269,7 +205,7 @@ impl WriteOp {
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.limit.is_none() {
                     cx.peers.record_timeout(node, now.since(copy.sent));
-                } else if self.write.sloppy {
+                } else if self.sloppy {
                     // The node has refused the copy before. If it stays silent now, it may be down.
                     copy.fallback_at.get_or_insert(now + rpc_timeout);
                 }
@@ -277,4 +213,76 @@ impl WriteOp {
             }
         }
     }
+
+    /// Sends the whole record to a replica, or as a hint to a fallback.
+    fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
+        match self.fallbacks.get(&node) {
+            None => self.routes.send(cx, node, None),
+            Some(owner) => self.routes.send_hint(cx, node, *owner),
+        }
+    }
+
+    /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
+    pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
+        self.routes.replace_record(cx, record);
+        for node in self.waiting.keys() {
+            self.send_record(cx, *node);
+        }
+    }
+
+    /// Sends the whole record, or a `newer` one, to a replica that could not apply the delta.
+    pub(super) fn on_missing_base(
+        &mut self,
+        cx: &mut Cx<'_>,
+        missing: &MissingBase,
+        newer: Option<&Bytes>,
+    ) {
+        if missing.id != self.routes.rpc {
+            repair_lagging(cx, &self.routes.key, missing);
+        } else if self.waiting.contains_key(&missing.replica) {
+            if let Some(record) = newer {
+                self.routes.replace_record(cx, record);
+            }
+            self.send_record(cx, missing.replica);
+        }
+    }
+
+    /// Sends the record to the new replicas after a ring change.
+    pub(super) fn change_quorum(&mut self, cx: &mut Cx<'_>, quorum: Quorum) {
+        let me = cx.cluster.me;
+        // A node that is being rebuilt may have lost what it acknowledged, and a former replica may hand
+        // off and delete its copy at any time.
+        let is_intact = |node| node == me || !cx.cluster.config.suspends(node);
+        self.acks.retain(|node, ack| match ack {
+            Ack::Replica { .. } => is_intact(node) && quorum.has_voter(node),
+            Ack::Hint { owner } => is_intact(node) && quorum.accepts_fallback(node, owner),
+        });
+        // Forget the fallbacks that have not responded, so that they can be asked with the new message id.
+        self.fallbacks.retain(|&node, &owner| {
+            (node == me || self.acks.has_hint_on(node)) && quorum.accepts_fallback(node, owner)
+        });
+        self.quorum = quorum;
+        self.routes.rpc = self.routes.rpc.next_round();
+        self.waiting.clear();
+        self.replicate(cx, None);
+    }
+
+    pub(super) fn forget_ack(&mut self, node: NodeId) {
+        self.acks.retain(|other, _| other != node);
+    }
+
+    pub(super) const fn acks(&self) -> &Acks {
+        &self.acks
+    }
+
+    /// Returns the nodes that have yet to acknowledge, each with the reason for its last rejection.
+    pub(super) fn pending(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
+        self.waiting.iter().map(|(node, copy)| (*node, copy.limit))
+    }
+}
+
+/// Whether a rejection is transient, so that a fallback would only add load. A full disk lasts, and a
+/// new data directory stays unregistered for as long as a network partition does.
+const fn is_overload(limit: Limit) -> bool {
+    !matches!(limit, Limit::DiskFull | Limit::Unregistered)
 }

@@ -44,9 +44,38 @@ pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
     (date_ms != 0 && date_ms.abs_diff(time_ms) <= DATE_SPAN_MS).then_some(date_ms)
 }
 
+/// What is known about other attempts of a write. Each level calls for the precautions of the lower ones too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Retry {
+    #[default]
+    No,
+    /// The caller chose the operation id, and may have used it before.
+    Possible,
+    /// Another attempt with the same date may exist, for example because this one was delayed.
+    SameDate,
+    /// A client or a forwarding node has sent the write before, and does not know the outcome.
+    Resent,
+}
+
+impl Retry {
+    /// Whether the write may have been applied already.
+    pub(crate) fn is_possible(self) -> bool {
+        self >= Self::Possible
+    }
+
+    /// Whether the write must not get a higher timestamp than another attempt with its date.
+    pub(crate) fn keeps_stamp(self) -> bool {
+        self >= Self::SameDate
+    }
+
+    pub(crate) fn is_resent(self) -> bool {
+        self == Self::Resent
+    }
+}
+
 /// The times of a write, in unix milliseconds, and whether it is a retry.
 #[derive(Clone, Copy, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Timing {
     /// The write's date, or else the present.
     pub(crate) issued_ms: u64,
@@ -54,10 +83,7 @@ pub(crate) struct Timing {
     pub(crate) sent_ms: Option<u64>,
     /// True if the write's date comes from this node, because the request has no time.
     is_dated_here: bool,
-    /// True if the write may have been applied before.
-    pub(crate) retry: bool,
-    /// True if another attempt may have got the timestamp of the same date. This one must not get a higher.
-    pub(crate) keeps_stamp: bool,
+    pub(crate) retry: Retry,
     pub(crate) expires_at_ms: Option<u64>,
     /// True if the write needs the cluster's time, and this node does not know it.
     pub(crate) lacks_time: bool,
@@ -92,17 +118,25 @@ impl Timing {
             .filter(|_| confirmed_ms.is_none() && bucket.rules().retries == Retries::Subtracted);
         let issued_ms = named_ms.or(id_date_ms).or(caller_ms).unwrap_or(time_ms);
         let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
-        let retry = write.retry || write.resent || is_late;
+        let retry = if write.resent {
+            Retry::Resent
+        } else if is_late || write.retry && id_date_ms.is_some() {
+            Retry::SameDate
+        } else if write.retry {
+            Retry::Possible
+        } else {
+            Retry::No
+        };
         // Without any time, a write counts as new, unless it may be a repetition and a second effect would
         // be a wrong answer. A second sibling is none.
         let may_be_old = match bucket.rules().retries {
-            Retries::Excluded => retry,
-            Retries::Subtracted => write.resent,
+            Retries::Excluded => retry.is_possible(),
+            Retries::Subtracted => retry.is_resent(),
             Retries::Merged => false,
         };
         let sent_ms = in_id_ms.or(named_ms);
 
-        let is_extended = retry && bucket.rules().ttl_start != TtlStart::Proposal;
+        let is_extended = retry.is_possible() && bucket.rules().ttl_start != TtlStart::Proposal;
         let first_ms = if is_extended { issued_ms } else { time_ms };
         let begins_ms = confirmed_ms.map(|now_ms| now_ms.min(first_ms.saturating_add(1)));
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
@@ -117,7 +151,6 @@ impl Timing {
             sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
             is_dated_here: sent_ms.is_none(),
             retry,
-            keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,
             lacks_time: begins_ms.is_none()
                 && (has_ttl || bucket.rules().stamps_writes || is_doubtful),
@@ -132,7 +165,7 @@ impl Timing {
         let is_doubtful = self.is_dated_here && !cx.do_clocks_agree();
         if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() && !is_doubtful {
             request.issued_ms = self.issued_ms;
-            request.retry = self.retry;
+            request.retry = self.retry.is_possible();
         }
     }
 
@@ -142,9 +175,8 @@ impl Timing {
     }
 
     /// Records that the write has waited so long that another coordinator may have applied it.
-    pub(crate) const fn mark_as_possible_retry(&mut self) {
-        self.retry = true;
-        self.keeps_stamp = true;
+    pub(crate) fn mark_as_possible_retry(&mut self) {
+        self.retry = self.retry.max(Retry::SameDate);
     }
 }
 

@@ -79,9 +79,10 @@ pub(super) fn validate(
         }
         return Ok(ValidWrite::Strong(write));
     }
-    let mut write = validate_eventual(parts, request, |_, _| Ok(Effect::Restore))?;
+    let restoration = Arc::new(restoration);
+    let effect = Effect::Restore(Arc::clone(&restoration));
+    let mut write = validate_eventual(parts, request, |_, _| Ok(effect))?;
     write.op = restoration.op(write.request_hash, request.expires_at_ms, issued_ms);
-    write.restoration = Some(Arc::new(restoration));
     Ok(ValidWrite::Eventual(write))
 }
 

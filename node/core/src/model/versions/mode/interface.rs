@@ -1,5 +1,7 @@
 //! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
 
+use std::sync::Arc;
+
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Update, WriteRequest};
 
 use super::{
@@ -9,6 +11,7 @@ use super::{
         window::Counting,
     },
     document::edit::Edit,
+    restore::payload::Restoration,
 };
 use crate::model::versions::{
     context::{self, Context},
@@ -89,7 +92,7 @@ pub(crate) enum TtlStart {
 }
 
 /// What a write does to a key of an eventually consistent bucket. Most variants belong to one mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Adds a value or a tombstone, in place of the siblings that the context covers.
     AddSibling,
@@ -108,7 +111,7 @@ pub(crate) enum Effect {
     /// Changes the fields of a document, or its expiry.
     EditDocument(Edit),
     /// In any mode: replaces all values with those from a backup.
-    Restore,
+    Restore(Arc<Restoration>),
 }
 
 /// What an [`Effect`] demands of the coordinator.

@@ -8,12 +8,13 @@
 //! and the context: equal restores by different commands merge like the attempts of one write, instead of
 //! doubling siblings or counts.
 
+pub(super) mod payload;
+
 use bytes::Bytes;
-use quorate_wire::{
-    BucketInfo, Conflicts, ErrorBody, Limit, Mode, Restore, RestoredSibling, WriteRequest,
-};
+use quorate_wire::{BucketInfo, ErrorBody, Limit, Mode, Restore, WriteRequest};
 use xxhash_rust::xxh3::Xxh3;
 
+pub(crate) use self::payload::{Restoration, Shape};
 use super::{
     counter::{Counting, End, Lifetime},
     document::{
@@ -54,28 +55,6 @@ pub(crate) const UNLIMITED: Admission = Admission {
     siblings_max: usize::MAX,
     siblings_bytes_max: usize::MAX,
 };
-
-/// What a valid restore request adds to the write of its first value.
-#[derive(Debug)]
-pub(crate) struct Restoration {
-    pub(crate) shape: Shape,
-    siblings: Vec<RestoredSibling>,
-    conflicts: Conflicts,
-    /// The time by which the values rank against concurrent writes, in Unix milliseconds.
-    rank_ms: u64,
-    is_resent: bool,
-}
-
-/// How the mode of a bucket holds restored values.
-#[derive(Debug)]
-pub(crate) enum Shape {
-    /// As one version each.
-    Versions,
-    /// As one increment.
-    Counter(Counting),
-    /// As concurrent puts: the document, and then these [layers](json::conflict_layers).
-    Document(Vec<Bytes>),
-}
 
 impl Restoration {
     /// Checks that the bucket's mode can hold the values of a request that was first sent at `issued_ms`.

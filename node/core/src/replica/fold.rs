@@ -1,0 +1,78 @@
+//! This replica's part in a *fold*, which compacts the old shards of a counter: its vote and the commit.
+
+use super::{
+    Replica,
+    held::encode_record,
+    job::{ActiveKey, Caller, FoldVote, Refusal, Waits},
+    location::Location,
+};
+use crate::model::versions::{
+    VersionSet,
+    counter::{Base, Counter},
+};
+
+impl Replica {
+    /// Returns a number for a round of folding that this data directory has never used, and that is higher
+    /// than all that it has. `None` if there is none now.
+    pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
+        let is_own = self.minter.uuid() == self.identity.uuid;
+        is_own.then(|| self.minter.take().ok())?
+    }
+
+    /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
+    pub(super) fn vote_on_fold(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        vote: &FoldVote,
+    ) -> Waits {
+        let base = &vote.base;
+        let uuid = self.minter.uuid();
+        self.update_intact_counter(entry, location, caller, |counter| {
+            let is_counting = counter
+                .newest_of(uuid)
+                .is_some_and(|own| base.names.contains(&own));
+            let is_in_turn =
+                counter.voted == base.round || counter.voted < base.round && vote.is_first;
+            let agrees = is_in_turn && !is_counting && counter.part(base) == Some(vote.part);
+            counter.voted = base.round;
+            agrees
+        })
+    }
+
+    /// Commits a fold. The counter may have changed since the votes, but not its folded part.
+    pub(super) fn commit_fold(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        base: Base,
+    ) -> Waits {
+        self.update_intact_counter(entry, location, caller, |counter| counter.commit(base))
+    }
+
+    /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.
+    fn update_intact_counter(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        change: impl FnOnce(&mut Counter) -> bool,
+    ) -> Waits {
+        let sound = entry
+            .latest
+            .version_set()
+            .filter(|_| !entry.latest.is_suspect());
+        let mut counter = sound.and_then(VersionSet::counter).cloned();
+        let Some(counter) = counter.take_if(change) else {
+            self.refuse_job(caller, location.clone(), Refusal::PreconditionFailed);
+            return Waits::No;
+        };
+        if sound.and_then(VersionSet::counter) == Some(&counter) {
+            return Waits::ForPendingWrites;
+        }
+        entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);
+        Waits::ForNextWrite
+    }
+}

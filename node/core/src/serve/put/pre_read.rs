@@ -1,0 +1,89 @@
+//! Decides whether a write reads its key from a quorum before it creates a version.
+//!
+//! The read is required if the write's effect depends on the current value, as with a precondition.
+//!
+//! A retry reads to find out whether another coordinator has already applied it. If that read fails, the
+//! retry proceeds anyway, so that retries are as available as new writes. The operation may then be applied
+//! twice, but both versions have the same operation id, and merging reduces them to one.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use super::coordinator::{Coordinator, CoordinatorRole};
+use crate::model::{
+    quorum::Threshold,
+    versions::{
+        Precondition,
+        mode::{Effect, FirstRead},
+    },
+};
+
+/// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
+/// may have been suspended since, and another coordinator may have applied the write meanwhile.
+pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(1);
+/// The same for a restore, whose key may be too large to read in a second. Keys remember operation ids for
+/// longer than this, so a second copy of the restore still merges with the first.
+const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PreRead {
+    Skip,
+    /// The write proceeds even if too few replicas respond.
+    BestEffort(ReadPlan),
+    Required(ReadPlan),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReadPlan {
+    pub(super) threshold: Threshold,
+    /// The number of sites in which the threshold must be met.
+    pub(super) sites: u8,
+    /// A read that takes longer than this is repeated.
+    pub(super) age_max: Duration,
+}
+
+/// Decides on the preliminary read. The result depends on the quorum, so a ring change can alter it.
+pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
+    let Coordinator { write, quorum, .. } = coordinator;
+    let bucket = &write.bucket.info;
+    let first_read = write.effect.rules().first_read;
+    let is_conditional = write.precondition != Precondition::None;
+    let is_fallback = matches!(coordinator.role, CoordinatorRole::FallbackFor(_));
+    let (mode_requires_read, mode_uses_value) = match first_read {
+        FirstRead::No => (false, false),
+        FirstRead::IfStrictMajority => (!write.sloppy && quorum.overlaps_itself(), false),
+        // If R > W, a required read would make the write less available than a put.
+        FirstRead::LikeGet { is_removal: false } => (bucket.r <= write.w && !write.sloppy, true),
+        FirstRead::LikeGet { is_removal: true } => (bucket.r <= write.w || is_fallback, true),
+        FirstRead::Always => (true, true),
+    };
+    let is_required = is_conditional || mode_requires_read;
+    let uses_value = is_conditional || mode_uses_value;
+    if !(is_required || uses_value || write.timing.retry.is_possible() || coordinator.needs_read) {
+        return PreRead::Skip;
+    }
+    let threshold = if let FirstRead::LikeGet { is_removal } = first_read
+        && !is_conditional
+    {
+        Threshold::read(bucket, None, Some(is_removal.into()))
+    } else {
+        write.threshold.overlapping()
+    };
+    let plan = ReadPlan {
+        threshold,
+        // Looking for earlier attempts or timestamps is not worth a round trip to another site.
+        sites: if uses_value { write.sites } else { 1 },
+        age_max: if matches!(write.effect, Effect::Restore(_)) {
+            RESTORE_READ_AGE_MAX
+        } else {
+            READ_AGE_MAX
+        },
+    };
+    if is_required {
+        PreRead::Required(plan)
+    } else {
+        PreRead::BestEffort(plan)
+    }
+}

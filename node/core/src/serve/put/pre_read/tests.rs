@@ -1,0 +1,166 @@
+//! Which writes read their key first, and from how many replicas.
+
+use std::sync::Arc;
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, SiteOwners};
+use quorate_wire::BucketInfo;
+
+use super::*;
+use crate::{
+    cluster::{buckets::Bucket, owners::SiteScope},
+    model::{
+        quorum::Quorum,
+        versions::{
+            Context,
+            mode::document::edit::{Edit, EditKind},
+            tests::sample::op,
+        },
+    },
+    replica::OpHandle,
+    runtime::context::Origin,
+    serve::{
+        put::timing::{Retry, Timing},
+        validate::EventualWrite,
+    },
+    storage::{BucketId, RecordKey},
+};
+
+/// Plans a sloppy write to two sites with N = 3 and R = 2, after `change` has modified it.
+fn plan(effect: Effect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead {
+    let nodes = &[1, 2, 3].map(NodeId::new);
+    let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
+    let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
+    let threshold = Threshold::count(w, 0);
+    let mut coordinator = Coordinator {
+        handle,
+        origin: Origin::Peer { node, rpc },
+        write: EventualWrite {
+            bucket: Bucket { id, info },
+            record_key: RecordKey::new(1, id, "k".into()),
+            op: op(1),
+            request_hash: 0,
+            context: Context::default(),
+            value: None,
+            content_type: None,
+            effect,
+            precondition: Precondition::None,
+            timing: Timing::default(),
+            threshold,
+            w,
+            sites: 2,
+            sloppy: true,
+            guard: None,
+        },
+        role: CoordinatorRole::Owner,
+        scope: SiteScope {
+            via: node,
+            count: 2,
+        },
+        quorum: Quorum::in_sites(
+            threshold,
+            [SiteOwners {
+                site: "a",
+                nodes,
+                replicas: 3,
+            }],
+        ),
+        deadline: Instant::START,
+        needs_read: false,
+        stands_in_for: None,
+        first_rpc: rpc,
+        request: None,
+    };
+    change(&mut coordinator);
+    plan_pre_read(&coordinator)
+}
+
+fn bucket() -> BucketInfo {
+    BucketInfo {
+        n: 3,
+        r: 2,
+        ..BucketInfo::default()
+    }
+}
+
+fn overlapping(sites: u8) -> ReadPlan {
+    ReadPlan {
+        threshold: Threshold::Overlapping { w: 2, of: 0 },
+        sites,
+        age_max: READ_AGE_MAX,
+    }
+}
+
+fn patch(is_unread_removal: bool) -> (Effect, ReadPlan) {
+    let edit = Edit {
+        kind: EditKind::Patch,
+        sets_expiry: false,
+        is_unread_removal,
+        bytes_max: 1,
+        fields_max: 1,
+    };
+    let threshold = Threshold::read(&bucket(), None, Some(is_unread_removal.into()));
+    (
+        Effect::EditDocument(edit),
+        ReadPlan {
+            threshold,
+            ..overlapping(2)
+        },
+    )
+}
+
+fn strict(coordinator: &mut Coordinator) {
+    coordinator.write.sloppy = false;
+}
+
+#[test]
+fn ordinary_put_skips_the_read() {
+    assert_eq!(plan(Effect::AddSibling, 2, |_| ()), PreRead::Skip);
+    assert_eq!(plan(Effect::AddSibling, 2, strict), PreRead::Skip);
+}
+
+#[test]
+fn retried_or_restarted_put_tries_to_read_one_site() {
+    let read = PreRead::BestEffort(overlapping(1));
+    for retry in [Retry::Possible, Retry::SameDate, Retry::Resent] {
+        assert_eq!(
+            plan(Effect::AddSibling, 2, |it| it.write.timing.retry = retry),
+            read
+        );
+    }
+    assert_eq!(plan(Effect::AddSibling, 2, |it| it.needs_read = true), read);
+}
+
+#[test]
+fn conditional_write_and_renewal_require_a_read_of_all_their_sites() {
+    let read = PreRead::Required(overlapping(2));
+    let conditional = |it: &mut Coordinator| it.write.precondition = Precondition::Absent;
+    assert_eq!(plan(Effect::AddSibling, 2, conditional), read);
+    assert_eq!(plan(patch(false).0, 2, conditional), read);
+    assert_eq!(plan(Effect::Renew, 2, |_| ()), read);
+}
+
+#[test]
+fn lww_put_reads_only_with_a_strict_majority() {
+    let read = PreRead::Required(overlapping(1));
+    assert_eq!(plan(Effect::Overwrite, 2, strict), read);
+    assert_eq!(plan(Effect::Overwrite, 1, strict), PreRead::Skip);
+    assert_eq!(plan(Effect::Overwrite, 2, |_| ()), PreRead::Skip);
+}
+
+#[test]
+fn patch_requires_its_read_only_if_it_stays_as_available_as_a_put() {
+    let (effect, read) = patch(false);
+    assert_eq!(plan(effect.clone(), 2, strict), PreRead::Required(read));
+    assert_eq!(plan(effect.clone(), 1, strict), PreRead::BestEffort(read));
+    assert_eq!(plan(effect, 2, |_| ()), PreRead::BestEffort(read));
+}
+
+#[test]
+fn field_removal_requires_the_record_of_a_primary_replica() {
+    let (effect, read) = patch(true);
+    let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
+    assert_eq!(plan(effect.clone(), 2, |_| ()), PreRead::Required(read));
+    assert_eq!(plan(effect.clone(), 1, |_| ()), PreRead::BestEffort(read));
+    assert_eq!(plan(effect, 1, fallback), PreRead::Required(read));
+}

@@ -1,0 +1,75 @@
+//! The acknowledgements of a write, at most one from each node.
+
+use litemap::LiteMap;
+use quorate_ring::NodeId;
+
+use crate::model::quorum::{Nodes, Quorum, SloppyFallbacks};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ack {
+    /// A replica has stored the record, and has synced it if `durable`.
+    Replica { durable: bool },
+    /// A fallback has synced a hint for the replica `owner`.
+    Hint { owner: NodeId },
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Acks(LiteMap<NodeId, Ack>);
+
+impl Acks {
+    /// Whether the acknowledgements satisfy both W and PW.
+    pub(super) fn meet(&self, quorum: &Quorum) -> bool {
+        debug_assert!(
+            self.nodes()
+                .all(|node| self.has_replica(node) == quorum.has_voter(node)),
+            "only replicas count as replicas, and only other nodes as fallbacks"
+        );
+        let stored = |node| self.has_replica(node);
+        let hinted: Nodes = self.hints().map(|(_, owner)| owner).collect();
+        let is_met = quorum.is_met_with(stored, SloppyFallbacks::For(&hinted));
+        debug_assert!(
+            !is_met || quorum.has_enough_primaries(stored),
+            "a hint never satisfies PW"
+        );
+        is_met
+    }
+
+    pub(super) fn insert(&mut self, node: NodeId, ack: Ack) {
+        let earlier = self.0.insert(node, ack);
+        assert!(earlier.is_none(), "a node counts once");
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(NodeId, Ack) -> bool) {
+        self.0.retain(|node, ack| keep(*node, *ack));
+    }
+
+    pub(crate) fn has_replica(&self, node: NodeId) -> bool {
+        matches!(self.0.get(&node), Some(Ack::Replica { .. }))
+    }
+
+    pub(super) fn has_hint_on(&self, node: NodeId) -> bool {
+        matches!(self.0.get(&node), Some(Ack::Hint { .. }))
+    }
+
+    pub(super) fn has_hint_for(&self, owner: NodeId) -> bool {
+        self.0.values().any(|ack| *ack == Ack::Hint { owner })
+    }
+
+    /// Returns each fallback that has a hint, with the replica for which the hint is meant.
+    pub(crate) fn hints(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.0.iter().filter_map(|(node, ack)| match ack {
+            Ack::Replica { .. } => None,
+            Ack::Hint { owner } => Some((*node, *owner)),
+        })
+    }
+
+    /// Returns all nodes that have stored the write, as a record or as a hint.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.0.keys().copied()
+    }
+
+    pub(crate) fn durable_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let acks = self.0.iter();
+        acks.filter_map(|(node, ack)| (*ack != Ack::Replica { durable: false }).then_some(*node))
+    }
+}

@@ -1,0 +1,156 @@
+//! Sloppy quorums for writes: chooses fallback nodes for unavailable replicas (Dynamo, section 4.6).
+//!
+//! A fallback stores the write as a *hint*, which `maintain::hints` later delivers to the intended
+//! replica.
+//!
+//! The coordinator assigns a fallback immediately if it knows that a replica is unreachable. If a
+//! replica times out, or its disk is full or not registered, a fallback is assigned if the quorum still
+//! needs one. Overload alone never causes a replica to be replaced.
+//!
+//! A fallback substitutes for one replica at a time, and counts once the hint is on its disk. A replica
+//! and its fallback together contribute at most one acknowledgement to W. Fallbacks never count towards
+//! the primary write quorum, PW.
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use super::{Replication, is_overload, routes::can_add_zone};
+use crate::{
+    cluster::is_ring_member, effect::event::Event, model::quorum::Nodes, runtime::context::Cx,
+};
+
+impl Replication {
+    /// Asks the next free node of the preference list to store a hint for the unavailable replica `owner`.
+    fn ask_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+        let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
+        let copies = self.expected_copies(cx);
+        if let Some(holder) = self.routes.best_fallback(cx.cluster, owner, &copies, free) {
+            self.ask_fallback(cx, holder, owner);
+        }
+    }
+
+    fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
+        cx.out.event(Event::FallbackUsed { owner, holder });
+        self.assign_fallback(holder, owner);
+        self.await_ack(cx, holder);
+        self.send_record(cx, holder);
+    }
+
+    /// Makes the acknowledgement of `holder` count in place of the replica `owner`.
+    pub(crate) fn assign_fallback(&mut self, holder: NodeId, owner: NodeId) {
+        assert!(self.sloppy, "a strict quorum has no fallbacks");
+        self.fallbacks.insert(holder, owner);
+    }
+
+    /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
+    pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+        if !self.fallbacks.values().any(|known| *known == owner) {
+            self.ask_next_fallback(cx, owner);
+        }
+    }
+
+    /// Asks fallbacks in place of nodes that have been silent for too long.
+    pub(crate) fn replace_silent_nodes(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let mut silent = Vec::new();
+        for (node, copy) in &mut self.waiting {
+            if copy.fallback_at.take_if(|at| *at <= now).is_some() {
+                silent.push(*node);
+            }
+        }
+        // Once W is reached, only PW can be lacking, and no fallback helps with that.
+        if self.acks.meet(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
+            return;
+        }
+        for node in silent {
+            match self.fallbacks.get(&node).copied() {
+                None => self.ensure_fallback(cx, node),
+                Some(owner) if self.acks.has_replica(owner) || self.acks.has_hint_for(owner) => {}
+                Some(owner) => self.ask_next_fallback(cx, owner),
+            }
+        }
+        self.reuse_fallback(cx);
+    }
+
+    /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
+    pub(super) fn on_hint_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
+        self.waiting.remove(&holder);
+        if let Some(owner) = self.fallbacks.get(&holder).copied()
+            && !self.acks.has_hint_for(owner)
+        {
+            self.ask_next_fallback(cx, owner);
+        }
+    }
+
+    /// If no fallback node is left for a silent owner, reuses one whose own owner has stored the write
+    /// after all.
+    fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
+        let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
+            // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
+            let takes_hints = holder != cx.cluster.me && is_ring_member(&cx.cluster.config, holder);
+            takes_hints && self.acks.has_replica(owner)
+        };
+        let Some((holder, _)) = self.acks.hints().find(is_spare) else {
+            return;
+        };
+        // Collect the replicas for which an acknowledgement may still come, from them or from their
+        // fallback node.
+        let awaited: Vec<NodeId> = self
+            .waiting
+            .iter()
+            .filter(|(_, copy)| copy.fallback_at.is_some())
+            .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
+            .collect();
+        let lacking = self.waiting.iter().find(|(node, copy)| {
+            let is_overloaded = copy.limit.is_some_and(is_overload);
+            let is_silent = self.quorum.has_voter(**node) && !is_overloaded;
+            let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
+            is_silent && is_near && !awaited.contains(node) && !self.acks.has_hint_for(**node)
+        });
+        let Some((&owner, _)) = lacking else {
+            return;
+        };
+        // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
+        // does not count for the second. The pending copies are resent with the new id.
+        self.routes.rpc = self.routes.rpc.next_round();
+        for node in self.waiting.keys() {
+            self.send_record(cx, *node);
+        }
+        self.forget_ack(holder);
+        self.ask_fallback(cx, holder, owner);
+    }
+
+    /// Returns the nodes that have the record or should soon have it. Nodes that have timed out are omitted,
+    /// even if they seem reachable.
+    fn expected_copies(&self, cx: &Cx<'_>) -> Nodes {
+        let awaited = self.waiting.iter().filter_map(|(&node, copy)| {
+            (copy.fallback_at.is_some() && cx.cluster.reaches(node)).then_some(node)
+        });
+        let stored = self.acks.nodes().filter(|node| *node != cx.cluster.me);
+        awaited.chain(stored).chain([cx.cluster.me]).collect()
+    }
+
+    /// True if a write that has met its quorum should wait for a copy in another zone. It waits at most
+    /// `replica_limit_max`, or a quarter of its remaining time.
+    pub(super) fn awaits_another_zone(&mut self, cx: &Cx<'_>) -> bool {
+        if self.fallbacks.is_empty() || self.quorum.is_met(|node| self.acks.has_replica(node)) {
+            return false;
+        }
+        let awaited = self.waiting.iter().filter(|(node, copy)| {
+            // A node that has refused the copy matters only until its fallback is asked.
+            cx.cluster.reaches(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
+        });
+        // The coordinator's own disk may be the slow one.
+        let awaited = awaited.map(|(node, _)| *node).chain([cx.cluster.me]);
+        if !can_add_zone(cx.cluster, &self.acks, self.quorum.needed(), awaited) {
+            return false;
+        }
+        let now = cx.now.mono;
+        let wait = (self.deadline.since(now) / 4).min(cx.limits.replica_limit_max);
+        now < *self.zone_deadline.get_or_insert(now + wait)
+    }
+
+    pub(crate) fn is_zone_wait_over(&self, now: Instant) -> bool {
+        self.zone_deadline.is_some_and(|at| at <= now)
+    }
+}

@@ -1,0 +1,135 @@
+//! Reports an applied write to the log and to its client, according to the rules of the bucket's mode.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_wire::WriteReply;
+
+use super::{coordinator::Coordinator, replicate::Acks};
+use crate::{
+    effect::event::Event,
+    model::versions::{Dot, OpId, Rule, Stamp, VersionSet, counter::Answer, mode::Effect},
+    replica::Stored,
+    runtime::context::Cx,
+    serve::{to_full_version, validate::EventualWrite},
+};
+
+/// The result of applying a write to the local record.
+#[derive(Debug)]
+pub(super) struct Applied {
+    pub(super) stored: Arc<Stored>,
+    op: OpId,
+    /// The new version. `None` if an earlier attempt had already applied the write.
+    dot: Option<Dot>,
+    /// How much the write has changed, if its mode counts that.
+    changes: Option<i64>,
+}
+
+impl Applied {
+    /// Takes the result of the local replica, and emits its events.
+    pub(super) fn new(
+        cx: &mut Cx<'_>,
+        write: &EventualWrite,
+        stored: Arc<Stored>,
+        dot: Option<Dot>,
+        rule: Option<Rule>,
+        changes: Option<i64>,
+    ) -> Self {
+        let version_set = &stored.record.version_set;
+        if let Some(dot) = dot {
+            cx.out.event(Event::Minted {
+                key: write.record_key.clone(),
+                dot,
+                op: write.op,
+                stamp: new_version_stamp(write, dot, version_set),
+                end: version_set.rules().window_end(dot),
+                rule,
+            });
+        }
+        let count = version_set.shown_values(cx.guessed_time_ms()).count();
+        let level = write.bucket.info.siblings_warn as usize;
+        // Warn only at multiples of the threshold. A warning for each write would fill the log.
+        if count > 0 && count.is_multiple_of(level.max(1)) {
+            let key = write.record_key.clone();
+            cx.out.event(Event::ManySiblings { key, count });
+        }
+        Self {
+            stored,
+            op: write.op,
+            dot,
+            changes,
+        }
+    }
+
+    /// Records that the write has met its quorum, and returns the response.
+    pub(super) fn acknowledge(
+        &self,
+        cx: &mut Cx<'_>,
+        Coordinator { write, quorum, .. }: &Coordinator,
+        acks: &Acks,
+    ) -> WriteReply {
+        self.record_outcome(cx, Answer::Acknowledged);
+        let cluster = cx.cluster;
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        // A new increment has just ended the old windows of its counter. A known retry has not.
+        let expired_ms = if self.dot.is_some() { 0 } else { now_ms };
+        let version_set = self.stored.record.version_set.at(expired_ms);
+        let context = version_set.context_at(now_ms);
+        let siblings = version_set.shown_to_writer(write.op, self.dot, now_ms);
+        // The sender of a restore knows the values, which may be very large.
+        let siblings = siblings.filter(|_| !matches!(write.effect, Effect::Restore(_)));
+        let primaries = quorum.primaries(|node| acks.has_replica(node));
+        let number = version_set.rules().number().or(self.changes);
+        WriteReply {
+            context: cluster
+                .context_key
+                .seal(cluster.id, &write.record_key, &context),
+            siblings: siblings
+                .map(|(dot, s)| to_full_version(&version_set, dot, s, Some(dot) != self.dot))
+                .collect(),
+            durable_on: cluster.names(acks.durable_nodes()),
+            stored_on: cluster.names(acks.nodes()),
+            primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
+            hinted: u8::try_from(acks.hints().count()).unwrap_or(u8::MAX),
+            op_id: Bytes::copy_from_slice(&write.op.id.to_be_bytes()),
+            time_ms: now_ms,
+            version: None,
+            unread_context: None,
+            resent: write.timing.retry.is_resent(),
+            number: number.or_else(|| write.effect.rules().default_number),
+        }
+    }
+
+    /// Records that the write ends with an unknown outcome, so that its client may retry it.
+    pub(super) fn give_up(&self, cx: &mut Cx<'_>) {
+        self.record_outcome(cx, Answer::Missing);
+    }
+
+    fn record_outcome(&self, cx: &mut Cx<'_>, answer: Answer) {
+        if let Some(dot) = self.dot {
+            cx.replica.counters.record_outcome(dot, answer);
+        }
+    }
+
+    /// Whether a later local record still includes the write. GC or quarantine may have removed it.
+    pub(super) fn is_in(&self, later: &Stored) -> bool {
+        let later = &later.record.version_set;
+        let before = self.stored.record.version_set.version_vector();
+        match self.dot {
+            Some(dot) => later.version_vector().covers(dot),
+            None => later.knows(self.op).is_some() || later.version_vector().dominates(before),
+        }
+    }
+}
+
+/// Returns the timestamp of the new version, even if a newer version has replaced it already.
+fn new_version_stamp(write: &EventualWrite, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
+    let own = version_set.siblings().find(|(held, _)| *held == dot);
+    let issued = version_set
+        .stamp()
+        .map(|_| Stamp::at_ms(write.timing.issued_ms));
+    own.map_or_else(
+        || issued.max(write.context.stamp.map(Stamp::next)),
+        |_| version_set.stamp(),
+    )
+}
