@@ -227,6 +227,7 @@ impl HandoffOp {
     }
 
     fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
+        assert_eq!(self.open_jobs, 0, "a step begins after the last one's jobs");
         self.step = step;
         self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
     }

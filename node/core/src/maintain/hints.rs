@@ -1,8 +1,8 @@
 //! Hinted handoff: delivers writes to the replicas that missed them (Dynamo, section 4.6).
 //!
 //! While a replica is unavailable, a fallback node stores its writes as *hints* (see
-//! `serve::put::fallback`). This module runs on the fallback. It loads the hint index at startup and
-//! schedules delivery to each replica that is up, independently of client traffic.
+//! `serve::put::replicate::fallback`). This module runs on the fallback. It loads the hint index at startup
+//! and schedules delivery to each replica that is up, independently of client traffic.
 //!
 //! Hints are sent in batches called pages, rotating between destinations at a pace set by the governor,
 //! which throttles background work. `handoff` transfers each page and deletes the delivered hints. If a
@@ -59,48 +59,6 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Progress of hint delivery to one replica.
-#[derive(Debug)]
-struct Destination {
-    /// The last key examined for the previous page; the next page continues after it.
-    after: Option<RecordKey>,
-    window: Window,
-    /// Keeps the node from examining the same hints again at once.
-    idle_until: Instant,
-    backoff: Resend,
-    /// Why hints are not delivered; empty if they are.
-    trouble: String,
-    /// Hints delivered since `since`.
-    delivered: u64,
-    since: Instant,
-    per_minute: u64,
-}
-
-impl Destination {
-    const fn new(now: Instant) -> Self {
-        Self {
-            after: None,
-            window: Window::new(),
-            idle_until: now,
-            backoff: Resend::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
-            trouble: String::new(),
-            delivered: 0,
-            since: now,
-            per_minute: 0,
-        }
-    }
-
-    fn update_rate(&mut self, now: Instant) {
-        let took = now.since(self.since);
-        if took >= RATE_INTERVAL {
-            let seconds = took.as_secs().max(1);
-            self.per_minute = self.delivered * 60 / seconds;
-            self.delivered = 0;
-            self.since = now;
-        }
-    }
-}
-
 /// Schedules the delivery of hints.
 #[derive(Debug)]
 pub(crate) struct Hints {
@@ -118,39 +76,8 @@ pub(crate) struct Hints {
 }
 
 impl Hints {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            is_scanning: false,
-            next: Bytes::from_static(&[0]),
-            destinations: LiteMap::new(),
-            pages: BTreeMap::new(),
-            last_owner: None,
-            paused_until: now,
-            next_tick: now,
-            inquiries: Inquiries::default(),
-        }
-    }
-
-    /// Resets the delivery state after all hints were set aside as outdated (quarantined). Peers'
-    /// requests in progress are kept.
-    pub(crate) fn reset_deliveries(&mut self, now: Instant) {
-        *self = Self {
-            inquiries: std::mem::take(&mut self.inquiries),
-            ..Self::new(now)
-        };
-    }
-
-    /// Returns the number of peers' requests for hints in progress, and the limit on that number.
-    pub(crate) fn inquiries_load(&self) -> (usize, usize) {
-        self.inquiries.load()
-    }
-
-    /// The time at which the node must next call [`deliver`](Self::deliver).
-    pub(crate) const fn poll_timeout(&self) -> Instant {
-        self.next_tick
-    }
-
-    /// Continues to index the stored hints after a start, and starts the next page.
+    /// Sends the next page of hints to a replica that is reachable again. After a restart, also continues to
+    /// index the stored hints.
     pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if now < self.next_tick {
@@ -195,15 +122,11 @@ impl Hints {
             }
             self.pages
                 .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
+            assert!(self.pages.len() <= PAGES_MAX, "pages in flight are bounded");
             self.last_owner = Some(owner);
             self.next_tick = now + PAGE_INTERVAL;
             return;
         }
-    }
-
-    /// Schedules a check for deliveries, because a hint was stored or deleted.
-    pub(crate) fn on_hints_changed(&mut self, now: Instant) {
-        self.next_tick = self.next_tick.min(now + TICK);
     }
 
     /// Handles the end of a handoff, if it was one of hints, and schedules the next.
@@ -244,6 +167,43 @@ impl Hints {
         }
         self.paused_until = self.paused_until.max(end.next_page);
         self.next_tick = self.next_tick.min(self.paused_until);
+    }
+
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            is_scanning: false,
+            next: Bytes::from_static(&[0]),
+            destinations: LiteMap::new(),
+            pages: BTreeMap::new(),
+            last_owner: None,
+            paused_until: now,
+            next_tick: now,
+            inquiries: Inquiries::default(),
+        }
+    }
+
+    /// Resets the delivery state after all hints were set aside as outdated (quarantined). Peers'
+    /// requests in progress are kept.
+    pub(crate) fn reset_deliveries(&mut self, now: Instant) {
+        *self = Self {
+            inquiries: std::mem::take(&mut self.inquiries),
+            ..Self::new(now)
+        };
+    }
+
+    /// Returns the number of peers' requests for hints in progress, and the limit on that number.
+    pub(crate) fn inquiries_load(&self) -> (usize, usize) {
+        self.inquiries.load()
+    }
+
+    /// The time at which the node must next call [`deliver`](Self::deliver).
+    pub(crate) const fn poll_timeout(&self) -> Instant {
+        self.next_tick
+    }
+
+    /// Schedules a check for deliveries, because a hint was stored or deleted.
+    pub(crate) fn on_hints_changed(&mut self, now: Instant) {
+        self.next_tick = self.next_tick.min(now + TICK);
     }
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
@@ -318,7 +278,47 @@ impl Hints {
     }
 }
 
+/// Progress of hint delivery to one replica.
+#[derive(Debug)]
+struct Destination {
+    /// The last key examined for the previous page; the next page continues after it.
+    after: Option<RecordKey>,
+    window: Window,
+    /// Keeps the node from examining the same hints again at once.
+    idle_until: Instant,
+    backoff: Resend,
+    /// Why hints are not delivered; empty if they are.
+    trouble: String,
+    /// Hints delivered since `since`.
+    delivered: u64,
+    since: Instant,
+    per_minute: u64,
+}
+
 impl Destination {
+    const fn new(now: Instant) -> Self {
+        Self {
+            after: None,
+            window: Window::new(),
+            idle_until: now,
+            backoff: Resend::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
+            trouble: String::new(),
+            delivered: 0,
+            since: now,
+            per_minute: 0,
+        }
+    }
+
+    fn update_rate(&mut self, now: Instant) {
+        let took = now.since(self.since);
+        if took >= RATE_INTERVAL {
+            let seconds = took.as_secs().max(1);
+            self.per_minute = self.delivered * 60 / seconds;
+            self.delivered = 0;
+            self.since = now;
+        }
+    }
+
     /// True if another page may start, while `pages` are on their way.
     fn can_start_page(&self, now: Instant, pages: usize) -> bool {
         // A new round through the hints would choose those again that are on their way.

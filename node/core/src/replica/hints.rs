@@ -167,6 +167,11 @@ impl HintIndex {
         let before = std::mem::replace(&mut known.bytes, bytes);
         owed.bytes = owed.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;
+        debug_assert_eq!(
+            self.bytes,
+            self.owners.values().map(|owed| owed.bytes).sum::<usize>(),
+            "the limit on hints covers those for every replica"
+        );
     }
 
     fn remove(&mut self, owner: NodeId, key: &RecordKey) {
@@ -178,6 +183,7 @@ impl HintIndex {
             self.bytes -= known.bytes;
         }
         if owed.keys.is_empty() {
+            assert_eq!(owed.bytes, 0, "every hint releases the bytes that it took");
             self.owners.remove(&owner);
         }
     }

@@ -440,6 +440,10 @@ impl ReadOp {
     /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
     /// replies.
     fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+        assert!(
+            matches!(self.phase, ReadPhase::Gathering),
+            "the result of a read is fixed once its repair has begun"
+        );
         let lacking = self.answers_still_needed(cx);
         if lacking > 0 {
             let expected = self
@@ -451,6 +455,18 @@ impl ReadOp {
                 return self.fail_without_quorum(cx);
             }
             return self.wait();
+        }
+        if cfg!(debug_assertions) && !self.is_recovery() {
+            let responded = |node| self.counts_as_replica(node);
+            if !self.rules.sloppy {
+                assert!(
+                    self.quorum.is_met(responded),
+                    "a strict read has R replicas"
+                );
+            } else if self.rules.scope.count == 1 {
+                let has_pr = self.quorum.has_enough_primaries(responded);
+                assert!(has_pr, "a fallback never satisfies PR");
+            }
         }
         if let Some(notifier) = self
             .notifiers()
