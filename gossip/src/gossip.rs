@@ -1,4 +1,5 @@
-//! The SWIM state machine: decides which members are up, and spreads that decision.
+//! Gossip: decides which members are up, and spreads that decision (Dynamo, section 4.8). The protocol is
+//! SWIM (Das, Gupta and Motivala, 2002).
 //!
 //! In each interval one neighbour is pinged. If it does not answer, other neighbours are asked to ping
 //! it. If they get no answer either, and a second interval fails too, the member is suspected. A
@@ -33,90 +34,6 @@ use crate::{
     message::{Kind, Message},
     time::Instant,
 };
-
-/// A change of a member's state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A member has changed state or has restarted; contains its new membership row.
-    Changed(Update),
-}
-
-/// An effect that the caller must carry out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Send a message; it may be lost.
-    Send {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: Message,
-    },
-    /// Report a change of membership.
-    Event(Event),
-}
-
-#[derive(Debug)]
-struct Row {
-    update: Update,
-    since: Instant,
-    heard: Instant,
-    /// The deadline after which this node declares the member down, if it is still suspected.
-    refute_until: Instant,
-    /// True if this member did not answer its last probe. A second miss in a row makes it a suspect.
-    missed: bool,
-    /// Identifies the process that sent the member's last message: its data directory id and boot counter.
-    /// After a restart this differs from `update`, until the member has raised its incarnation number.
-    process: (NodeUuid, u64),
-    distance: Distance,
-}
-
-impl Row {
-    /// Returns the initial membership row for a node from which nothing was received yet.
-    const fn new(now: Instant, node: NodeId) -> Self {
-        Self {
-            update: Update {
-                node,
-                uuid: NodeUuid::new(0),
-                boot: 0,
-                incarnation: 0,
-                state: State::Up,
-            },
-            since: now,
-            heard: now,
-            refute_until: now,
-            missed: false,
-            process: (NodeUuid::new(0), 0),
-            distance: Distance::UNKNOWN,
-        }
-    }
-}
-
-/// The probe in progress.
-#[derive(Debug)]
-struct Probe {
-    target: NodeId,
-    number: u64,
-    sent: Instant,
-    indirect: bool,
-    /// The number of members that were asked to ping the target indirectly, and have not replied at all.
-    missing: u32,
-}
-
-/// A ping that this node sends on behalf of another member: an indirect probe in SWIM.
-#[derive(Debug)]
-struct Relay {
-    for_node: NodeId,
-    for_number: u64,
-    /// When to tell the asking member that the target has not answered (a nack); `None` once that is sent.
-    nack_at: Option<Instant>,
-    until: Instant,
-}
-
-impl Relay {
-    fn wakes(&self) -> Instant {
-        self.nack_at.unwrap_or(self.until)
-    }
-}
 
 /// Membership as one node sees it.
 #[derive(Debug)]
@@ -158,6 +75,57 @@ pub struct Gossip {
 const RETRY_PROBES: u32 = 2;
 
 impl Gossip {
+    /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
+    /// Calling it too early does nothing.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.notice_delay(now);
+        self.expire_relays(now);
+        self.expire_suspects(now);
+        self.probe_through_others(now);
+        if self.next_probe <= now {
+            self.next_probe = now + self.health.scale(self.config.probe_interval);
+            let again = self.probe.take().and_then(|probe| self.missed(now, &probe));
+            if let Some(target) = again.or_else(|| self.next_target()) {
+                self.start_probe(now, target);
+            }
+        }
+        if self.next_sync <= now {
+            self.push_page(now);
+        }
+    }
+
+    /// Handles a message. Messages of unknown nodes are ignored.
+    pub fn handle_message(&mut self, now: Instant, from: NodeId, message: Message) {
+        if !self.rows.contains_key(&from) || message.me.node != from {
+            return;
+        }
+        let Message {
+            kind,
+            me,
+            mut updates,
+        } = message;
+        updates.truncate(kind.updates_max());
+        self.learn(now, me);
+        for update in &updates {
+            self.hear_of(now, *update);
+        }
+        if let Some(row) = self.rows.get_mut(&from) {
+            row.heard = now;
+            row.process = (me.uuid, me.boot);
+            if let Kind::Ack(number) = kind {
+                row.distance.acked(now, number);
+            }
+        }
+        match kind {
+            Kind::Ping(number) => self.send(from, Kind::Ack(number)),
+            Kind::Ack(number) => self.acked(number),
+            Kind::PingRequest { number, target } => self.relay(now, from, number, target),
+            Kind::Nack(number) => self.nacked(number),
+            Kind::Push { first, last } => self.pushed(from, first, last, &updates),
+            Kind::Pull => self.pulled(now),
+        }
+    }
+
     /// Returns a failure detector that starts with every peer up.
     #[must_use]
     pub fn new(
@@ -312,57 +280,6 @@ impl Gossip {
         }
     }
 
-    /// Handles a message. Messages of unknown nodes are ignored.
-    pub fn handle_message(&mut self, now: Instant, from: NodeId, message: Message) {
-        if !self.rows.contains_key(&from) || message.me.node != from {
-            return;
-        }
-        let Message {
-            kind,
-            me,
-            mut updates,
-        } = message;
-        updates.truncate(kind.updates_max());
-        self.learn(now, me);
-        for update in &updates {
-            self.hear_of(now, *update);
-        }
-        if let Some(row) = self.rows.get_mut(&from) {
-            row.heard = now;
-            row.process = (me.uuid, me.boot);
-            if let Kind::Ack(number) = kind {
-                row.distance.acked(now, number);
-            }
-        }
-        match kind {
-            Kind::Ping(number) => self.send(from, Kind::Ack(number)),
-            Kind::Ack(number) => self.acked(number),
-            Kind::PingRequest { number, target } => self.relay(now, from, number, target),
-            Kind::Nack(number) => self.nacked(number),
-            Kind::Push { first, last } => self.pushed(from, first, last, &updates),
-            Kind::Pull => self.pulled(now),
-        }
-    }
-
-    /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
-    /// Calling it too early does nothing.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        self.notice_delay(now);
-        self.expire_relays(now);
-        self.expire_suspects(now);
-        self.probe_through_others(now);
-        if self.next_probe <= now {
-            self.next_probe = now + self.health.scale(self.config.probe_interval);
-            let again = self.probe.take().and_then(|probe| self.missed(now, &probe));
-            if let Some(target) = again.or_else(|| self.next_target()) {
-                self.start_probe(now, target);
-            }
-        }
-        if self.next_sync <= now {
-            self.push_page(now);
-        }
-    }
-
     /// The time at which the caller must next call [`handle_timeout`](Self::handle_timeout).
     #[must_use]
     pub fn poll_timeout(&self) -> Instant {
@@ -393,5 +310,89 @@ impl Gossip {
             .unwrap_or(u32::MAX)
             .saturating_mul(4);
         self.config.probe_interval.saturating_mul(pass) + self.suspicion() * 2
+    }
+}
+
+/// A change of a member's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A member has changed state or has restarted; contains its new membership row.
+    Changed(Update),
+}
+
+/// An effect that the caller must carry out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Send a message; it may be lost.
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: Message,
+    },
+    /// Report a change of membership.
+    Event(Event),
+}
+
+#[derive(Debug)]
+struct Row {
+    update: Update,
+    since: Instant,
+    heard: Instant,
+    /// The deadline after which this node declares the member down, if it is still suspected.
+    refute_until: Instant,
+    /// True if this member did not answer its last probe. A second miss in a row makes it a suspect.
+    missed: bool,
+    /// Identifies the process that sent the member's last message: its data directory id and boot counter.
+    /// After a restart this differs from `update`, until the member has raised its incarnation number.
+    process: (NodeUuid, u64),
+    distance: Distance,
+}
+
+impl Row {
+    /// Returns the initial membership row for a node from which nothing was received yet.
+    const fn new(now: Instant, node: NodeId) -> Self {
+        Self {
+            update: Update {
+                node,
+                uuid: NodeUuid::new(0),
+                boot: 0,
+                incarnation: 0,
+                state: State::Up,
+            },
+            since: now,
+            heard: now,
+            refute_until: now,
+            missed: false,
+            process: (NodeUuid::new(0), 0),
+            distance: Distance::UNKNOWN,
+        }
+    }
+}
+
+/// The probe in progress.
+#[derive(Debug)]
+struct Probe {
+    target: NodeId,
+    number: u64,
+    sent: Instant,
+    indirect: bool,
+    /// The number of members that were asked to ping the target indirectly, and have not replied at all.
+    missing: u32,
+}
+
+/// A ping that this node sends on behalf of another member: an indirect probe in SWIM.
+#[derive(Debug)]
+struct Relay {
+    for_node: NodeId,
+    for_number: u64,
+    /// When to tell the asking member that the target has not answered (a nack); `None` once that is sent.
+    nack_at: Option<Instant>,
+    until: Instant,
+}
+
+impl Relay {
+    fn wakes(&self) -> Instant {
+        self.nack_at.unwrap_or(self.until)
     }
 }

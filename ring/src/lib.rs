@@ -1,23 +1,15 @@
-//! Consistent hashing with virtual nodes: maps each key to the nodes that store it.
+//! Consistent hashing with virtual nodes: maps each key to the nodes that store it (Dynamo, sections 4.2
+//! and 4.3).
 //!
 //! A key is hashed to a 64-bit [`Token`], its position on the ring. The ring is divided into a fixed
 //! number of equal [`Partition`]s. Each partition has a *preference list*, an ordered list of distinct
 //! nodes that is spread across zones. With replication factor N, the first N nodes own the partition's
 //! keys, and the other nodes are fallbacks for sloppy quorums. Each site has its own preference lists.
 //!
-//! # Partitions are virtual nodes
-//!
-//! Basic consistent hashing (Karger et al., 1997) gives each node one range of the ring, which balances
-//! load poorly. Dynamo gives each node many small ranges, called *virtual nodes*. Quorate uses the
-//! variant with equal, fixed ranges, as Riak does: strategy 3 in section 6.2 of "Dynamo: Amazon's
-//! Highly Available Key-value Store" (2007). Each partition that a node owns is one of its virtual
-//! nodes, and a node with a higher weight owns more of them.
-//!
-//! Partition boundaries never move. A joining node takes over whole partitions from the most loaded
-//! nodes, and a leaving node's partitions go to the least loaded ones. Unlike Dynamo, Quorate stores
-//! each preference list explicitly instead of deriving it by walking the ring.
-//!
 //! # Example
+//!
+//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assign.rs` builds the
+//! preference lists.
 //!
 //! ```
 //! use quorate_ring::{Member, Partitions, Placement, Ring, Token};
@@ -36,6 +28,18 @@
 //! assert_eq!(ring.fallbacks(partitions.of(token), placement).count(), 2);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! # Partitions are virtual nodes
+//!
+//! Basic consistent hashing (Karger et al., 1997) gives each node one range of the ring, which balances
+//! load poorly. Dynamo gives each node many small ranges, called *virtual nodes*. Quorate uses the
+//! variant with equal, fixed ranges, as Riak does: strategy 3 in section 6.2 of "Dynamo: Amazon's
+//! Highly Available Key-value Store" (2007). Each partition that a node owns is one of its virtual
+//! nodes, and a node with a higher weight owns more of them.
+//!
+//! Partition boundaries never move. A joining node takes over whole partitions from the most loaded
+//! nodes, and a leaving node's partitions go to the least loaded ones. Unlike Dynamo, Quorate stores
+//! each preference list explicitly instead of deriving it by walking the ring.
 //!
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
 //! from the same inputs.

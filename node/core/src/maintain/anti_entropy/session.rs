@@ -1,4 +1,7 @@
-//! One Merkle tree comparison with a peer, as run by the initiating node.
+//! Merkle tree anti-entropy: finds and repairs the differences between two replicas (Dynamo, section 4.7).
+//!
+//! A leaf of the tree hashes the records in a range of tokens, and a parent combines its children's hashes.
+//! Subtrees with equal hashes need no further comparison. The initiating node runs a *session*:
 //!
 //! 1. Compare hashes from the root downwards to find the leaves that differ.
 //! 2. List the keys and version vectors in those leaves on both nodes. Leaves with many keys, such as a
@@ -65,53 +68,6 @@ const BATCH_LEAVES_FIRST: usize = 128;
 const BATCH_LEAVES_MIN: usize = 32;
 const BATCH_GROWTH: u8 = 4;
 
-/// The state of a comparison after one step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionStatus {
-    Going,
-    /// The Merkle root hashes were equal, or all differences were repaired.
-    Agreed,
-    Failed(&'static str),
-}
-
-#[derive(Debug)]
-enum SessionPhase {
-    Compare,
-    /// Both nodes list the first keys in a range of the batch.
-    Leaves {
-        range: KeyRange,
-        theirs: Option<Listing>,
-    },
-    /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
-    Chunks {
-        after: Option<RecordKey>,
-        own: Vec<(Option<RecordKey>, u64)>,
-    },
-}
-
-/// The first keys of a range on one node.
-#[derive(Debug)]
-struct Listing {
-    entries: Vec<LeafKey>,
-    more: bool,
-    /// True if damage has kept the node from listing some of its keys.
-    blind: bool,
-}
-
-/// The differing leaves that a session works on.
-#[derive(Debug)]
-struct Batch {
-    leaves: Vec<u32>,
-    /// The ranges whose keys are yet to be listed.
-    ranges: VecDeque<KeyRange>,
-    /// Set if the keys after this one are yet to be walked.
-    unwalked: Option<RecordKey>,
-    /// The leaf of each chunk's end, once the walk has begun.
-    walk: Option<Vec<u32>>,
-    /// The leaves in which no key has differed so far, unless damage has hidden some.
-    equal: Vec<u32>,
-}
-
 /// One comparison of this node's Merkle tree with a peer's.
 #[derive(Debug)]
 pub(super) struct Session {
@@ -159,6 +115,161 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Descends one level: sends the hashes of the subtrees in `work`, which starts with the root. For each
+    /// hash that differs, the peer returns those of the children. Differing leaves are listed in batches.
+    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+        if self.continue_batch(trees) {
+            return SessionStatus::Going;
+        }
+        let batch_limits = self.batch_limits;
+        let many = self.leaves.len() >= self.batch_leaves;
+        if self.work.is_empty() || many {
+            if self.leaves.is_empty() {
+                return self.end_pass(cx);
+            }
+            let count = self.batch_leaves.min(self.leaves.len());
+            let leaves: Vec<u32> = self.leaves.drain(..count).collect();
+            self.batch = Some(Batch {
+                equal: leaves.clone(),
+                leaves,
+                ranges: [KeyRange::default()].into(),
+                unwalked: None,
+                walk: None,
+            });
+            return SessionStatus::Going;
+        }
+        let from = self.work.len().saturating_sub(batch_limits.branches);
+        let trie = trees.forest.trie(self.placement);
+        let domain = trees.layout.shared_leaves((self.peer, self.placement));
+        let branches = self.work.drain(from..).map(|prefix| Branch {
+            prefix,
+            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.span(prefix), domain)),
+        });
+        let message = TreeMessage::Ask {
+            epoch: cx.cluster.ring.epoch(),
+            placement: self.placement,
+            branches: branches.collect(),
+            doubtful: std::mem::take(&mut self.doubtful),
+        };
+        self.send_request(cx, message);
+        SessionStatus::Going
+    }
+
+    /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
+    fn queue_differing_children(
+        &mut self,
+        trees: &mut Trees<'_>,
+        differing: &[Differing],
+    ) -> SessionStatus {
+        let empty = Trie::default();
+        let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
+        let domain = trees.layout.shared_leaves((self.peer, self.placement));
+        let mut wrong = Vec::new();
+        for part in differing {
+            for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
+                let span = self.depth.span(child);
+                let difference = trie.sum_within(span, domain).wrapping_sub(*sum);
+                if difference == 0 {
+                    continue;
+                }
+                let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
+                if !self.depth.is_leaf(child) {
+                    self.work.push(child);
+                } else if self.unexplained.get(&child.bits) == Some(&difference) {
+                    wrong.push(child.bits);
+                } else if self.backed_off.as_ref().is_some_and(backs_off) {
+                    self.has_skipped = true;
+                } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
+                    self.leaves.push(child.bits);
+                    if trees
+                        .sections
+                        .boundaries(self.depth.tokens(span))
+                        .nth(1)
+                        .is_some()
+                    {
+                        self.differences.insert(child.bits, difference);
+                    }
+                }
+            }
+        }
+        for leaf in wrong {
+            self.recompute_sums(trees, leaf);
+        }
+        self.leaves.sort_unstable();
+        self.leaves.dedup();
+        SessionStatus::Going
+    }
+
+    /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
+    /// them. Decides which records to pull and to push.
+    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
+        let Some(batch) = &mut self.batch else {
+            return;
+        };
+        let stops = lists
+            .iter()
+            .filter(|list| list.more)
+            .filter_map(|list| list.entries.last());
+        let stop = stops.map(|entry| &entry.record_key).min().cloned();
+        let [own, theirs] = lists.each_ref().map(|list| {
+            let counts =
+                |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
+            &list.entries[..list.entries.partition_point(counts)]
+        });
+        let mut found = diff_key_lists(self.depth, own, theirs);
+        batch
+            .equal
+            .retain(|leaf| found.leaves.binary_search(leaf).is_err());
+        if lists.iter().any(|list| list.blind) {
+            // Damage has left one node's key list incomplete. That node may hold a newer state of an
+            // unlisted key, so exchange the differing keys in both directions.
+            found.pulls.append(&mut found.pushes);
+            found.pulls.sort_unstable();
+            found.pulls.dedup();
+            found.pushes.clone_from(&found.pulls);
+            self.blind_in_pass = true;
+            batch.equal.clear();
+        }
+        match stop {
+            None => {}
+            after if batch.walk.is_some() => batch.ranges.push_front(KeyRange { after, until }),
+            after => batch.unwalked = after,
+        }
+        self.tally.behind += found.keys;
+        self.needs_another_pass |= found.keys > 0;
+        self.mover.enqueue(found.pulls, found.pushes);
+        self.phase = SessionPhase::Compare;
+    }
+
+    /// Continues the comparison, unless it is paused or waits for the peer or the store.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+        let now = cx.now.mono;
+        let repeated = self
+            .asked
+            .as_mut()
+            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
+        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
+            return SessionStatus::Failed(why);
+        }
+        self.paused_until.take_if(|until| *until <= now);
+        while self.paused_until.is_none() {
+            self.mover.begin_pages(cx, &mut self.tally);
+            if self.is_waiting() {
+                break;
+            }
+            let outcome = match &self.phase {
+                SessionPhase::Compare => self.compare_hashes(cx, trees),
+                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
+                    self.request_listing(cx, trees)
+                }
+            };
+            if outcome != SessionStatus::Going {
+                return outcome;
+            }
+        }
+        SessionStatus::Going
+    }
+
     pub(super) fn new(
         cx: &Cx<'_>,
         id: u64,
@@ -219,73 +330,6 @@ impl Session {
             || self.own_scan.is_some()
             || !self.mover.has_room()
             || (has_found_all && !self.mover.is_idle())
-    }
-
-    /// Continues the comparison, unless it is paused or waits for the peer or the store.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
-        let now = cx.now.mono;
-        let repeated = self
-            .asked
-            .as_mut()
-            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
-        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
-            return SessionStatus::Failed(why);
-        }
-        self.paused_until.take_if(|until| *until <= now);
-        while self.paused_until.is_none() {
-            self.mover.begin_pages(cx, &mut self.tally);
-            if self.is_waiting() {
-                break;
-            }
-            let outcome = match &self.phase {
-                SessionPhase::Compare => self.compare_hashes(cx, trees),
-                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
-                    self.request_listing(cx, trees)
-                }
-            };
-            if outcome != SessionStatus::Going {
-                return outcome;
-            }
-        }
-        SessionStatus::Going
-    }
-
-    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
-        if self.continue_batch(trees) {
-            return SessionStatus::Going;
-        }
-        let batch_limits = self.batch_limits;
-        let many = self.leaves.len() >= self.batch_leaves;
-        if self.work.is_empty() || many {
-            if self.leaves.is_empty() {
-                return self.end_pass(cx);
-            }
-            let count = self.batch_leaves.min(self.leaves.len());
-            let leaves: Vec<u32> = self.leaves.drain(..count).collect();
-            self.batch = Some(Batch {
-                equal: leaves.clone(),
-                leaves,
-                ranges: [KeyRange::default()].into(),
-                unwalked: None,
-                walk: None,
-            });
-            return SessionStatus::Going;
-        }
-        let from = self.work.len().saturating_sub(batch_limits.branches);
-        let trie = trees.forest.trie(self.placement);
-        let domain = trees.layout.shared_leaves((self.peer, self.placement));
-        let branches = self.work.drain(from..).map(|prefix| Branch {
-            prefix,
-            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.span(prefix), domain)),
-        });
-        let message = TreeMessage::Ask {
-            epoch: cx.cluster.ring.epoch(),
-            placement: self.placement,
-            branches: branches.collect(),
-            doubtful: std::mem::take(&mut self.doubtful),
-        };
-        self.send_request(cx, message);
-        SessionStatus::Going
     }
 
     /// Ends a pass over the differences. If records have moved, another pass compares the roots
@@ -479,47 +523,6 @@ impl Session {
         SessionStatus::Going
     }
 
-    /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
-    /// them. Decides which records to pull and to push.
-    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
-        let Some(batch) = &mut self.batch else {
-            return;
-        };
-        let stops = lists
-            .iter()
-            .filter(|list| list.more)
-            .filter_map(|list| list.entries.last());
-        let stop = stops.map(|entry| &entry.record_key).min().cloned();
-        let [own, theirs] = lists.each_ref().map(|list| {
-            let counts =
-                |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
-            &list.entries[..list.entries.partition_point(counts)]
-        });
-        let mut found = diff_key_lists(self.depth, own, theirs);
-        batch
-            .equal
-            .retain(|leaf| found.leaves.binary_search(leaf).is_err());
-        if lists.iter().any(|list| list.blind) {
-            // Damage has left one node's key list incomplete. That node may hold a newer state of an
-            // unlisted key, so exchange the differing keys in both directions.
-            found.pulls.append(&mut found.pushes);
-            found.pulls.sort_unstable();
-            found.pulls.dedup();
-            found.pushes.clone_from(&found.pulls);
-            self.blind_in_pass = true;
-            batch.equal.clear();
-        }
-        match stop {
-            None => {}
-            after if batch.walk.is_some() => batch.ranges.push_front(KeyRange { after, until }),
-            after => batch.unwalked = after,
-        }
-        self.tally.behind += found.keys;
-        self.needs_another_pass |= found.keys > 0;
-        self.mover.enqueue(found.pulls, found.pushes);
-        self.phase = SessionPhase::Compare;
-    }
-
     fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
         self.asked = Some(PendingRequest::ask(cx, self.peer, message, &mut self.tally));
     }
@@ -633,51 +636,6 @@ impl Session {
         }
     }
 
-    /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
-    fn queue_differing_children(
-        &mut self,
-        trees: &mut Trees<'_>,
-        differing: &[Differing],
-    ) -> SessionStatus {
-        let empty = Trie::default();
-        let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
-        let domain = trees.layout.shared_leaves((self.peer, self.placement));
-        let mut wrong = Vec::new();
-        for part in differing {
-            for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
-                let span = self.depth.span(child);
-                let difference = trie.sum_within(span, domain).wrapping_sub(*sum);
-                if difference == 0 {
-                    continue;
-                }
-                let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
-                if !self.depth.is_leaf(child) {
-                    self.work.push(child);
-                } else if self.unexplained.get(&child.bits) == Some(&difference) {
-                    wrong.push(child.bits);
-                } else if self.backed_off.as_ref().is_some_and(backs_off) {
-                    self.has_skipped = true;
-                } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
-                    self.leaves.push(child.bits);
-                    if trees
-                        .sections
-                        .boundaries(self.depth.tokens(span))
-                        .nth(1)
-                        .is_some()
-                    {
-                        self.differences.insert(child.bits, difference);
-                    }
-                }
-            }
-        }
-        for leaf in wrong {
-            self.recompute_sums(trees, leaf);
-        }
-        self.leaves.sort_unstable();
-        self.leaves.dedup();
-        SessionStatus::Going
-    }
-
     /// Has both nodes read a leaf again, because its sum or that of a section is wrong. The latter may hide a
     /// key that differs, so the session does not agree.
     fn recompute_sums(&mut self, trees: &mut Trees<'_>, leaf: u32) {
@@ -728,4 +686,51 @@ impl Session {
         self.on_own_listing(scan);
         true
     }
+}
+
+/// The state of a comparison after one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SessionStatus {
+    Going,
+    /// The Merkle root hashes were equal, or all differences were repaired.
+    Agreed,
+    Failed(&'static str),
+}
+
+#[derive(Debug)]
+enum SessionPhase {
+    Compare,
+    /// Both nodes list the first keys in a range of the batch.
+    Leaves {
+        range: KeyRange,
+        theirs: Option<Listing>,
+    },
+    /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
+    Chunks {
+        after: Option<RecordKey>,
+        own: Vec<(Option<RecordKey>, u64)>,
+    },
+}
+
+/// The first keys of a range on one node.
+#[derive(Debug)]
+struct Listing {
+    entries: Vec<LeafKey>,
+    more: bool,
+    /// True if damage has kept the node from listing some of its keys.
+    blind: bool,
+}
+
+/// The differing leaves that a session works on.
+#[derive(Debug)]
+struct Batch {
+    leaves: Vec<u32>,
+    /// The ranges whose keys are yet to be listed.
+    ranges: VecDeque<KeyRange>,
+    /// Set if the keys after this one are yet to be walked.
+    unwalked: Option<RecordKey>,
+    /// The leaf of each chunk's end, once the walk has begun.
+    walk: Option<Vec<u32>>,
+    /// The leaves in which no key has differed so far, unless damage has hidden some.
+    equal: Vec<u32>,
 }

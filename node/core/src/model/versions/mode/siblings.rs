@@ -1,4 +1,9 @@
-//! The default mode: concurrent versions are all kept, as siblings.
+//! Version vectors with siblings: the default mode keeps all concurrent versions (Dynamo, section 4.4).
+//!
+//! Each version has a unique *dot*, which consists of its coordinator and a counter. A replica's
+//! [`VersionSet`] holds the current versions of a key, and a version vector that covers every dot that the
+//! replica has seen. If a replica has seen a version but no longer holds it, a later write has superseded
+//! that version. If it has not seen the version, a merge keeps that version beside its own, as a *sibling*.
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
 //! contexts would therefore accumulate tombstones and expired values without end. These *dead* versions
@@ -22,6 +27,171 @@ use crate::model::versions::{
     mint::{Coordinated, Minter, VersionWrite, coordinate},
     version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded_op},
 };
+
+impl VersionSet {
+    /// Merges the versions, and adds the discarded ones to `gone`. Returns true if the versions changed.
+    ///
+    /// A version survives if both sides have it. It also survives if the side without it has neither
+    /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
+    /// with the lowest dot survives.
+    fn keep_concurrent(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+        let renewals = self.renewed_versions_of_both(other);
+        let mut new = Vec::new();
+        let mut expired = false;
+        for (dot, their) in &other.siblings {
+            match self.position(*dot) {
+                Some(at)
+                    if their.is_expiry_tombstone()
+                        && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
+                {
+                    expired |= self.siblings[at].1.value.take().is_some();
+                }
+                Some(_) => {}
+                None if self.has_superseded(*dot, their.op) => {
+                    gone.push(superseded_op(their, their.written_at_ms));
+                }
+                None => new.push((*dot, their.clone())),
+            }
+        }
+        let before = self.siblings.len();
+        self.siblings.retain(|(dot, ours)| {
+            let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
+            if !stays {
+                gone.push(superseded_op(ours, ours.written_at_ms));
+            }
+            stays
+        });
+        let kept = self.siblings.len();
+        let added = new.len();
+        if added > 0 {
+            self.siblings.reserve_exact(added);
+            self.siblings.append(&mut new);
+            self.siblings.sort_by_key(|(dot, _)| *dot);
+        }
+        let renewed = self.apply_renewals(&renewals);
+        if expired || (added > 0 && kept > 0) {
+            self.collapse();
+        }
+        kept < before || added > 0 || expired || renewed
+    }
+
+    /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
+    /// superseded. Call it only for a version that this state does not hold.
+    fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
+        self.vector.covers(dot) || self.recent.holds(op.hash())
+    }
+
+    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        let mut changed = self.merge_causal(other, Self::keep_concurrent)?;
+        changed |= self.merge_forgotten_ops(other);
+        Ok(changed)
+    }
+
+    /// Adds a version under a new dot, as a sibling of the existing versions.
+    pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
+        self.mode = ModeState::Siblings;
+        self.vector.insert(dot);
+        let index = self.siblings.partition_point(|(held, _)| *held < dot);
+        self.siblings.insert(index, (dot, sibling));
+    }
+
+    /// Records which operations a retried write has replaced, from the write's `context`. This state
+    /// may not know them, if it has learnt the write's id only from the context of a later write.
+    /// Returns true if the state changed.
+    ///
+    /// No version is added here, so a reused id must not remove one. The context is therefore used only
+    /// if every version that it covers is already superseded.
+    pub(crate) fn record_replaced_ops(
+        &mut self,
+        op: OpId,
+        context: &Context,
+        issued_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let Context { vector, seen, .. } = context;
+        let is_new = self.knows(op) == Some(0)
+            && self.mode == ModeState::Siblings
+            && seen.iter().any(|op| !self.recent.holds(op.hash()))
+            && self.vector.dominates(vector)
+            && self.siblings().all(|(dot, _)| !vector.covers(dot))
+            && self.siblings().any(|(_, live)| !seen.contains(&live.op));
+        if is_new {
+            self.discard_seen_versions(context, issued_ms, now_ms);
+        }
+        is_new
+    }
+
+    /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop.
+    ///
+    /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
+    /// ahead, they may not really have expired.
+    #[must_use]
+    pub(crate) fn without_dead_versions(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
+        let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
+        let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
+        if dead.is_empty() {
+            return None;
+        }
+        // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
+        // are never kept.
+        dead.sort_by_key(|(dot, sibling)| {
+            let expires = sibling.expires_at_ms.filter(|_| sibling.value.is_some());
+            (Reverse(expires), *dot)
+        });
+        let mut bytes = 0;
+        let stays = dead.iter().take(kept.count).take_while(|(_, sibling)| {
+            bytes += sibling.value.as_ref().map_or(0, Bytes::len);
+            sibling.value.is_some() && bytes <= kept.bytes
+        });
+        let stays = stays.count();
+        let gone = dead.split_off(stays);
+        self.without_versions(&gone)
+    }
+
+    /// Returns a copy in which these versions are superseded.
+    pub(super) fn without_versions(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
+        if gone.is_empty() || self.mode != ModeState::Siblings {
+            return None;
+        }
+        let mut rest = self.clone();
+        rest.siblings
+            .retain(|(dot, _)| gone.iter().all(|(dropped, _)| dropped != dot));
+        for (_, sibling) in gone {
+            if rest.siblings.iter().all(|(_, live)| live.op != sibling.op) {
+                rest.recent
+                    .remember(superseded_op(sibling, sibling.written_at_ms));
+            }
+        }
+        Some(rest)
+    }
+
+    /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
+    /// Different values under one operation id are a client's mistake, and all stay, so that no value
+    /// is lost. An expired version has no value left, so its request hash is compared instead.
+    pub(in crate::model::versions) fn collapse(&mut self) {
+        let siblings = &mut self.siblings;
+        let mut index = 1;
+        while index < siblings.len() {
+            let (earlier, later) = siblings.split_at(index);
+            let (_, this) = &later[0];
+            let duplicate = earlier
+                .iter()
+                .any(|(_, other)| other.op == this.op && is_duplicate(other, this));
+            if duplicate {
+                siblings.remove(index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+}
+
+/// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
+fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
+    let expired = one.is_expiry_tombstone() || other.is_expiry_tombstone();
+    let is_equal = one.value == other.value && one.content_type == other.content_type;
+    is_equal || (expired && one.request_hash == other.request_hash)
+}
 
 pub(super) const BUCKET: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
@@ -135,169 +305,4 @@ pub(super) fn check_siblings(
         });
     }
     Ok(())
-}
-
-impl VersionSet {
-    /// Adds a version under a new dot, as a sibling of the existing versions.
-    pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
-        self.mode = ModeState::Siblings;
-        self.vector.insert(dot);
-        let index = self.siblings.partition_point(|(held, _)| *held < dot);
-        self.siblings.insert(index, (dot, sibling));
-    }
-
-    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        let mut changed = self.merge_causal(other, Self::keep_concurrent)?;
-        changed |= self.merge_forgotten_ops(other);
-        Ok(changed)
-    }
-
-    /// Merges the versions, and adds the discarded ones to `gone`. Returns true if the versions changed.
-    ///
-    /// A version survives if both sides have it. It also survives if the side without it has neither
-    /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
-    /// with the lowest dot survives.
-    fn keep_concurrent(&mut self, other: &Self, gone: &mut Superseded) -> bool {
-        let renewals = self.renewed_versions_of_both(other);
-        let mut new = Vec::new();
-        let mut expired = false;
-        for (dot, their) in &other.siblings {
-            match self.position(*dot) {
-                Some(at)
-                    if their.is_expiry_tombstone()
-                        && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
-                {
-                    expired |= self.siblings[at].1.value.take().is_some();
-                }
-                Some(_) => {}
-                None if self.has_superseded(*dot, their.op) => {
-                    gone.push(superseded_op(their, their.written_at_ms));
-                }
-                None => new.push((*dot, their.clone())),
-            }
-        }
-        let before = self.siblings.len();
-        self.siblings.retain(|(dot, ours)| {
-            let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
-            if !stays {
-                gone.push(superseded_op(ours, ours.written_at_ms));
-            }
-            stays
-        });
-        let kept = self.siblings.len();
-        let added = new.len();
-        if added > 0 {
-            self.siblings.reserve_exact(added);
-            self.siblings.append(&mut new);
-            self.siblings.sort_by_key(|(dot, _)| *dot);
-        }
-        let renewed = self.apply_renewals(&renewals);
-        if expired || (added > 0 && kept > 0) {
-            self.collapse();
-        }
-        kept < before || added > 0 || expired || renewed
-    }
-
-    /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
-    /// superseded. Call it only for a version that this state does not hold.
-    fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
-        self.vector.covers(dot) || self.recent.holds(op.hash())
-    }
-
-    /// Records which operations a retried write has replaced, from the write's `context`. This state
-    /// may not know them, if it has learnt the write's id only from the context of a later write.
-    /// Returns true if the state changed.
-    ///
-    /// No version is added here, so a reused id must not remove one. The context is therefore used only
-    /// if every version that it covers is already superseded.
-    pub(crate) fn record_replaced_ops(
-        &mut self,
-        op: OpId,
-        context: &Context,
-        issued_ms: u64,
-        now_ms: u64,
-    ) -> bool {
-        let Context { vector, seen, .. } = context;
-        let is_new = self.knows(op) == Some(0)
-            && self.mode == ModeState::Siblings
-            && seen.iter().any(|op| !self.recent.holds(op.hash()))
-            && self.vector.dominates(vector)
-            && self.siblings().all(|(dot, _)| !vector.covers(dot))
-            && self.siblings().any(|(_, live)| !seen.contains(&live.op));
-        if is_new {
-            self.discard_seen_versions(context, issued_ms, now_ms);
-        }
-        is_new
-    }
-
-    /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop.
-    ///
-    /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
-    /// ahead, they may not really have expired.
-    #[must_use]
-    pub(crate) fn without_dead_versions(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
-        let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
-        let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
-        if dead.is_empty() {
-            return None;
-        }
-        // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
-        // are never kept.
-        dead.sort_by_key(|(dot, sibling)| {
-            let expires = sibling.expires_at_ms.filter(|_| sibling.value.is_some());
-            (Reverse(expires), *dot)
-        });
-        let mut bytes = 0;
-        let stays = dead.iter().take(kept.count).take_while(|(_, sibling)| {
-            bytes += sibling.value.as_ref().map_or(0, Bytes::len);
-            sibling.value.is_some() && bytes <= kept.bytes
-        });
-        let stays = stays.count();
-        let gone = dead.split_off(stays);
-        self.without_versions(&gone)
-    }
-
-    /// Returns a copy in which these versions are superseded.
-    pub(super) fn without_versions(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
-        if gone.is_empty() || self.mode != ModeState::Siblings {
-            return None;
-        }
-        let mut rest = self.clone();
-        rest.siblings
-            .retain(|(dot, _)| gone.iter().all(|(dropped, _)| dropped != dot));
-        for (_, sibling) in gone {
-            if rest.siblings.iter().all(|(_, live)| live.op != sibling.op) {
-                rest.recent
-                    .remember(superseded_op(sibling, sibling.written_at_ms));
-            }
-        }
-        Some(rest)
-    }
-
-    /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
-    /// Different values under one operation id are a client's mistake, and all stay, so that no value
-    /// is lost. An expired version has no value left, so its request hash is compared instead.
-    pub(in crate::model::versions) fn collapse(&mut self) {
-        let siblings = &mut self.siblings;
-        let mut index = 1;
-        while index < siblings.len() {
-            let (earlier, later) = siblings.split_at(index);
-            let (_, this) = &later[0];
-            let duplicate = earlier
-                .iter()
-                .any(|(_, other)| other.op == this.op && is_duplicate(other, this));
-            if duplicate {
-                siblings.remove(index);
-            } else {
-                index += 1;
-            }
-        }
-    }
-}
-
-/// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
-fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
-    let expired = one.is_expiry_tombstone() || other.is_expiry_tombstone();
-    let is_equal = one.value == other.value && one.content_type == other.content_type;
-    is_equal || (expired && one.request_hash == other.request_hash)
 }
