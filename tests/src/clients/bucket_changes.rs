@@ -67,7 +67,10 @@ impl BucketChanges {
                     .rng
                     .pick(&[Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Strong]),
             );
-        if options.mode != Some(Mode::Strong) {
+        if !self.placements.is_empty() {
+            options.n = None;
+            options.placement = Some((*self.rng.pick(self.placements)).to_owned());
+        } else if options.mode != Some(Mode::Strong) {
             for quorum in [
                 &mut options.r,
                 &mut options.w,

@@ -3,6 +3,9 @@
 //! Each client alternates between reading and writing its own key, through any node of one site. It often
 //! waits until just before or after an expiry. It moves on to a new key when the state of the old one can no
 //! longer be known, as after an unknown outcome. Other workloads cover retries and garbage collection.
+//!
+//! Some clients take *leases*: they put a value, write once more shortly before it expires, and move on. So
+//! every fault falls between two writes of some keys, and no later write hides a wrong merge.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +29,7 @@ use crate::{
 
 /// The names of the buckets and of the keys begin with this.
 pub(crate) const PREFIX: &str = "timed-";
-/// The modes that the clients of a mixed run take in turn.
+/// The modes of a mixed run. Each entry has one ordinary client and two that take leases.
 const MODES: [Mode; 8] = [
     Mode::Document,
     Mode::Document,
@@ -39,14 +42,12 @@ const MODES: [Mode; 8] = [
 ];
 /// The ttls of writes. All but the first outlast a race, and the last outlasts a run.
 const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
-/// The ttls with which a client renews a value that is about to expire.
+/// The ttl with which a lease begins, and those with which it is renewed.
+const LEASE_MS: u64 = 5_000;
 const EXTENSIONS_MS: [u64; 3] = [0, 9_000, 3_600_000];
-/// Many slow clients are better than few fast ones: a fault then falls between two writes of more keys.
-const CLIENTS: usize = 24;
 const MS: u64 = 1_000_000;
-/// A client moves on after one of these numbers of reads, so that the key rests until the end of the run.
-/// Further writes would hide a wrong merge with a replica that has missed the last few.
-const READS_MAX: [usize; 4] = [2, 2, 4, 10];
+/// A client moves on after this many reads of a key, so that the key rests until the end of the run.
+const READS_MAX: usize = 10;
 /// A client sends no request this shortly before an expiry is in doubt.
 const MARGIN_MS: u64 = 300;
 const WAIT_MAX_MS: u64 = 7_000;
@@ -71,6 +72,7 @@ struct Sent {
 #[derive(Debug)]
 struct Key {
     model: Model,
+    is_lease: bool,
     reads: Vec<Option<Read>>,
     /// True if the latest read has followed all writes.
     is_read: bool,
@@ -291,18 +293,23 @@ impl World {
     pub(crate) fn plan_lifetimes(&mut self) {
         if self.options.data.lifetimes {
             let focus = self.options.focus.as_ref().map(|focus| focus.mode);
-            for mode in MODES.into_iter().cycle().take(CLIENTS) {
-                self.begin_timed_key(focus.unwrap_or(mode));
+            for mode in MODES {
+                for is_lease in [false, true, true] {
+                    self.begin_timed_key(focus.unwrap_or(mode), is_lease);
+                }
             }
         }
     }
 
-    fn begin_timed_key(&mut self, mode: Mode) {
-        let keys = &mut self.lifetimes.keys;
-        self.queue
-            .plan(self.now + 200 * MS, Event::Lifetime(keys.len()));
+    fn begin_timed_key(&mut self, mode: Mode, is_lease: bool) {
+        let LifetimeClients { rng, keys, .. } = &mut self.lifetimes;
+        self.queue.plan(
+            self.now + rng.between(100, 700) * MS,
+            Event::Lifetime(keys.len()),
+        );
         keys.push(Key {
             model: Model::new(mode, self.options.data.lifetimes_ttl_ms),
+            is_lease,
             reads: vec![None],
             is_read: true,
             is_known: true,
@@ -324,11 +331,12 @@ impl World {
         let is_certain = key.model.advance(&(now_ms..=now_ms + MARGIN_MS));
         let doubt = key.model.next_doubt();
         let can_wait = (now_ms..now_ms + WAIT_MAX_MS).contains(doubt.end());
-        let is_used_up = READS_MAX[number % READS_MAX.len()] < key.reads.len();
+        let is_lease = key.is_lease;
+        let is_used_up = key.reads.len() > if is_lease { 2 } else { READS_MAX };
         if !key.is_known || is_used_up || !is_certain && !can_wait {
-            return self.begin_timed_key(mode);
+            return self.begin_timed_key(mode, is_lease);
         }
-        let wants_expiry = key.model.value_count() > 1 || rng.chance(300_000);
+        let wants_expiry = key.model.value_count() > 1 || !is_lease && rng.chance(300_000);
         if !is_certain || can_wait && key.is_read && wants_expiry {
             let until_ms = if is_certain && rng.chance(300_000) {
                 doubt.start() - MARGIN_MS - 1
@@ -347,7 +355,14 @@ impl World {
         key.is_read = false;
         key.began_ms = now_ms;
         let can_renew = !matches!(mode, Mode::Lww | Mode::Counter) && key.model.value_count() == 1;
-        if can_renew && *doubt.start() < now_ms + WAIT_MAX_MS && rng.chance(500_000) {
+        if is_lease && key.reads.len() == 1 && mode != Mode::Counter {
+            let put = Write {
+                action: Action::Put(json!({"a": 0, "b": 0})),
+                ..renewal(LEASE_MS)
+            };
+            return self.write_timed_key(number, put, self.now);
+        }
+        if is_lease && can_renew && rng.chance(600_000) {
             let extension = renewal(*rng.pick(&EXTENSIONS_MS));
             return self.write_timed_key(number, extension, self.now);
         }
@@ -463,12 +478,17 @@ impl World {
             clients.reads += 1;
             checked = key.check_read(got);
         }
+        let holds_lease = key.is_lease && key.is_read && key.reads.len() == 2;
         let checked = checked.map_err(|what| {
             let Key { model, sent, .. } = key;
             let detail = format!("{PREFIX}{number} during {during:?}: {what}; {model:?}, {sent:?}");
             Broken::new(PROMISE, self.now, detail)
         });
-        let pause = 50 * MS + clients.rng.bursty(700 * MS);
+        let pause = if holds_lease {
+            clients.rng.between(LEASE_MS / 3, LEASE_MS * 3 / 5) * MS
+        } else {
+            50 * MS + clients.rng.exponential(100 * MS)
+        };
         self.queue.plan(self.now + pause, Event::Lifetime(number));
         self.rule(checked);
     }

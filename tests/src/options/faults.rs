@@ -103,10 +103,11 @@ impl Options {
         self
     }
 
-    /// In half of the runs with partitions, one outage is much longer than the others.
+    /// In half of the runs with partitions, and in all that also renew values, one outage is much longer than
+    /// the others.
     pub(super) fn with_long_outages(mut self) -> Self {
-        self.classes.long_outage =
-            self.classes.partition && Rng::new(self.seed, 0x0987).chance(500_000);
+        self.classes.long_outage = self.classes.partition
+            && (self.data.lifetimes || Rng::new(self.seed, 0x0987).chance(500_000));
         self
     }
 
