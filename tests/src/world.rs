@@ -758,7 +758,7 @@ impl World {
             return;
         };
         self.check_asked(from, to, &message);
-        self.record_sibling_error(to, &message);
+        self.record_rejection(to, &message);
         self.answers.record(&message);
         self.writes.record(&message);
         self.check_work(from, to, &message);

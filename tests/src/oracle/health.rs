@@ -78,9 +78,8 @@ pub struct Health {
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// By serial number of a write, the errors about siblings that were sent to its node while its key was
-    /// crowded.
-    sibling_errors: BTreeMap<u64, Vec<String>>,
+    /// By serial number of a write, the justified rejections that coordinators have sent to its node.
+    rejections: BTreeMap<u64, Vec<String>>,
     /// The excused refusals that no success has followed yet.
     refusals: BTreeMap<Route, Refusals>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
@@ -120,7 +119,7 @@ impl Health {
             ring_changed: 0,
             adoptions: vec![BTreeMap::new(); nodes],
             cancelled: BTreeSet::new(),
-            sibling_errors: BTreeMap::new(),
+            rejections: BTreeMap::new(),
             refusals: BTreeMap::new(),
             owed: 0,
         }
@@ -144,9 +143,9 @@ impl Health {
         self.nodes[node].unregistered_at >= Some(began)
     }
 
-    /// Returns whether an unknown outcome quotes a refusal that was sent while the write's key was crowded.
-    fn quotes_sibling_error(&self, serial: u64, error: &ErrorBody) -> bool {
-        let mut sent = self.sibling_errors.get(&serial).into_iter().flatten();
+    /// Returns whether an unknown outcome quotes a justified rejection.
+    fn quotes_rejection(&self, serial: u64, error: &ErrorBody) -> bool {
+        let mut sent = self.rejections.get(&serial).into_iter().flatten();
         error.code == ErrorCode::UnknownOutcome && sent.any(|text| error.message.contains(text))
     }
 
@@ -350,6 +349,14 @@ impl World {
             if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
+            let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
+            if excuse_if(
+                is_rejected,
+                PROMISE,
+                "one of several coordinators has rightly rejected the write",
+            ) {
+                return;
+            }
             Some(error)
         } else {
             None
@@ -522,27 +529,28 @@ impl World {
         };
         let key = self.history.op(*index).key;
         error.code == ErrorCode::UnknownOutcome && self.is_crowded(key)
-            || self.health.quotes_sibling_error(attempt.serial, error)
+            || self.health.quotes_rejection(attempt.serial, error)
     }
 
-    /// Records a coordinator's refusal for too many siblings when it is sent, because another write may
-    /// replace the siblings before the refusal reaches `forwarder`.
-    pub(crate) fn record_sibling_error(&mut self, forwarder: usize, message: &Message) {
+    /// Records a coordinator's justified rejection of a write for its date, or for too many siblings. It is
+    /// judged when it is sent, because the siblings may be replaced before it reaches `forwarder`.
+    pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
         let Message::Forwarded {
-            response: Response::Error(error),
+            response: response @ Response::Error(error),
             ..
         } = message
         else {
             return;
         };
-        if error.code != ErrorCode::TooManySiblings {
-            return;
-        }
         for Waiting { attempt, .. } in self.processes[forwarder].waiting.values() {
-            if let Call::Write(index) = attempt.call
-                && self.is_crowded(self.history.op(index).key)
-            {
-                let sent = self.health.sibling_errors.entry(attempt.serial);
+            let is_justified = if error.code == ErrorCode::TooManySiblings {
+                matches!(attempt.call, Call::Write(index) if self.is_crowded(self.history.op(index).key))
+            } else {
+                error.limit == Some(Limit::FutureDate)
+                    && self.check_date(&attempt.request, response).is_ok()
+            };
+            if is_justified {
+                let sent = self.health.rejections.entry(attempt.serial);
                 sent.or_default().push(error.message.clone());
             }
         }
@@ -730,7 +738,7 @@ mod tests {
         assert!(!world.is_crowded(0));
         let unknown =
             |text: &str| ErrorBody::new(ErrorCode::UnknownOutcome, format!("one reported: {text}"));
-        let quoted = unknown(&world.health.sibling_errors[&serial][0]);
+        let quoted = unknown(&world.health.rejections[&serial][0]);
         let mut attempt = world.workload.write(0, op, &mut world.history);
         attempt.serial = serial;
         assert!(world.is_lost_in_a_crowd(&attempt, &quoted));
