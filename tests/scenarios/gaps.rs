@@ -564,3 +564,33 @@ fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
     cluster.expect_no_loss(&["old"]);
     cluster.put("k", "new").unwrap();
 }
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn new_replica_inherits_no_gap_from_one_source_while_the_others_are_starting() {
+    let mut cluster = Cluster::new(Mode::Strong, 3);
+    let replicas = cluster.replicas.clone();
+    let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
+    for node in &others {
+        cluster.story.world.hang_reads(*node);
+    }
+    cluster.begin_change(Stage::Leave, &[replicas[2]]);
+    cluster.story.wait(500);
+    cluster.lose_on(1);
+    // Each intact source restarts, and reaches only one node at a time. That is too few to register.
+    for new in others {
+        for source in &replicas[1..] {
+            cluster.story.world.isolate(*source);
+            cluster.story.world.network.set_cut(*source, new, false);
+            cluster.story.world.network.set_cut(new, *source, false);
+        }
+        cluster.story.world.resume_reads(new);
+        for node in [replicas[1], replicas[2], new] {
+            cluster.restart(node);
+        }
+        cluster.story.wait(6_000);
+    }
+    cluster.story.world.network.restore_links();
+    cluster.story.wait_until_settled();
+    cluster.expect_no_loss(&["old"]);
+}

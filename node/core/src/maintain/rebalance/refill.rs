@@ -54,6 +54,9 @@ use crate::{
 
 /// How often a node with a lost range asks whether another replica has become complete.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a node pulls again from sources that are still starting, before it inherits a gap. It cannot wait
+/// indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
+const REPEATED_PULLS_MAX: u32 = 10;
 /// A transfer of this bucket, which never exists, brings only the source's report of its gaps.
 const PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
@@ -78,6 +81,9 @@ pub(crate) struct Refill {
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
     /// Whether the refill of these gaps has begun again after a slow sweep.
     has_repeated: bool,
+    /// How often this node has put off inheriting a gap, and the earliest time for its next decision.
+    repeated_pulls: u32,
+    next_pull_at: Option<Instant>,
     /// The gaps that are no new loss: those seen before, and those that this node is opening itself.
     known: BTreeSet<Gap>,
     /// What the last transfers have left uncovered; `None` without a final result.
@@ -185,6 +191,7 @@ impl Refill {
         }
         self.planned_for = Some((epoch, cluster.gaps.clone()));
         self.has_repeated = false;
+        self.repeated_pulls = 0;
         self.restart(operations);
         queue.cancel_plan(operations, Reason::Refill);
         let (old, new): (Vec<Gap>, Vec<Gap>) =
@@ -231,6 +238,16 @@ impl Refill {
         let coverage = Coverage::new(cx, reports);
         let uncovered = coverage.uncovered(is_pulled);
         let inherited = difference(cluster, &uncovered, &cluster.gaps);
+        // In a strong bucket, a needless second gap would count as a loss.
+        let may_be_needless = !inherited.is_empty() && coverage.is_provisional();
+        if may_be_needless && self.repeated_pulls < REPEATED_PULLS_MAX {
+            if self.next_pull_at <= Some(cx.now.mono) {
+                self.next_pull_at = Some(cx.now.mono + PROBE_INTERVAL);
+                self.repeated_pulls += 1;
+                queue.repeat_incomplete_in(reason, &inherited);
+            }
+            return;
+        }
         if !inherited.is_empty() {
             self.known.extend(&inherited);
             let batch: Vec<_> = inherited.into_iter().map(Gap::open).collect();

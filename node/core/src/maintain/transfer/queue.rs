@@ -277,6 +277,23 @@ impl TransferQueue {
         }
     }
 
+    /// Repeats those transfers of a finished plan that overlap these gaps, and whose source was incomplete.
+    pub(crate) fn repeat_incomplete_in(&mut self, reason: Reason, gaps: &[Gap]) {
+        let Some(plan) = self.plans.get_mut(&reason) else {
+            return;
+        };
+        for (number, transfer) in (0..).zip(plan.transfers.clone()) {
+            if let Some(missing) = plan.missing.get_mut(&number)
+                && gaps
+                    .iter()
+                    .any(|gap| gap.overlaps(transfer.first, transfer.last))
+                && std::mem::take(&mut missing.is_incomplete)
+            {
+                plan.repeat(number);
+            }
+        }
+    }
+
     /// Repeats the transfers of a ring change whose records this node may have lost again in these gaps.
     pub(crate) fn repeat_ring_change_in(&mut self, operations: &mut Operations, gaps: &[Gap]) {
         let Some(plan) = self.plans.get_mut(&Reason::RingChange) else {
