@@ -131,6 +131,7 @@ impl WriteOp {
             }
             (WritePhase::Applying(_), Notice::Local(done)) => return self.on_applied(cx, done),
             (WritePhase::Replicating(replication, applied), Notice::Local(done)) => match done {
+                Done::Stored { .. } if coordinator.has_obsolete_hint() => {}
                 Done::Stored { durable } => {
                     replication.record_ack(cx.cluster.me, durable);
                     return self.reply_if_quorum_met(cx);

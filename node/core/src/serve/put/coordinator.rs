@@ -121,6 +121,12 @@ impl Coordinator {
         }
     }
 
+    /// Whether the local copy is a hint that no longer counts after a ring change. Even if this node is now a
+    /// replica, reads would not find the write in its records.
+    pub(super) const fn has_obsolete_hint(&self) -> bool {
+        matches!(self.role, CoordinatorRole::FallbackFor(_)) && self.stands_in_for.is_none()
+    }
+
     /// Restarts a write that has waited so long that another coordinator may have applied it.
     pub(super) fn restart_as_retry(&mut self) -> Next {
         self.write.timing.mark_as_possible_retry();
