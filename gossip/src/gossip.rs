@@ -9,7 +9,8 @@
 //! their membership tables (one row per member), to recover lost updates. A member that is down is still
 //! pinged sometimes. The ping tells it that it is considered down, so that it can refute and return.
 //!
-//! Not decided here: who is a member, and what *down* means for requests.
+//! Not decided here: who is a member, and what *down* means for requests. A node routes requests by its own
+//! heartbeats, and relies on gossip for the peers that it does not watch.
 
 mod broadcasts;
 mod neighbours;

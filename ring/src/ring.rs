@@ -1,4 +1,8 @@
-//! The ring: members, placements, and in each site an ordered preference list for every partition.
+//! Consistent hashing with virtual nodes: finds the replicas of a key (Dynamo, sections 4.2 and 4.3).
+//!
+//! A key hashes to a token, and the tokens are divided into equal partitions, the virtual nodes. In each
+//! site, a partition has an ordered *preference list*, whose first N nodes store its keys. `assign` builds
+//! these lists, so that a change of members moves few partitions.
 //!
 //! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.
@@ -71,6 +75,43 @@ pub struct Ring {
 }
 
 impl Ring {
+    /// Returns the nodes that own a token: site by site, and in each in order of preference.
+    #[must_use]
+    pub fn owners(&self, token: Token, placement: Placement) -> Owners {
+        self.partition_owners(self.partitions.of(token), placement)
+    }
+
+    /// Returns the nodes that own a partition, like [`owners`](Self::owners). In a site with fewer members
+    /// than the placement has replicas, all are owners.
+    ///
+    /// # Panics
+    ///
+    /// If the partition does not exist.
+    #[must_use]
+    pub fn partition_owners(&self, partition: Partition, placement: Placement) -> Owners {
+        let mut owners = Owners::new();
+        for site in self.site_owners(partition, placement) {
+            owners.extend_from_slice(site.nodes);
+        }
+        owners
+    }
+
+    /// Returns the owners of a partition in each site, in the placement's order of sites.
+    pub fn site_owners(
+        &self,
+        partition: Partition,
+        placement: Placement,
+    ) -> impl Iterator<Item = SiteOwners<'_>> {
+        self.counts(placement).filter_map(move |(site, replicas)| {
+            let nodes = self.table(site)?.first(partition, replicas);
+            Some(SiteOwners {
+                site,
+                replicas,
+                nodes,
+            })
+        })
+    }
+
     /// The first ring of a cluster. Preference lists have `replicas_max` nodes, or all if there are
     /// fewer. A ring of several sites has the placement `default`, with up to three replicas in each.
     ///
@@ -292,43 +333,6 @@ impl Ring {
 
     pub(crate) fn table(&self, site: &str) -> Option<&SiteTable> {
         self.tables.iter().find(|table| table.site == site)
-    }
-
-    /// Returns the nodes that own a token: site by site, and in each in order of preference.
-    #[must_use]
-    pub fn owners(&self, token: Token, placement: Placement) -> Owners {
-        self.partition_owners(self.partitions.of(token), placement)
-    }
-
-    /// Returns the nodes that own a partition, like [`owners`](Self::owners). In a site with fewer members
-    /// than the placement has replicas, all are owners.
-    ///
-    /// # Panics
-    ///
-    /// If the partition does not exist.
-    #[must_use]
-    pub fn partition_owners(&self, partition: Partition, placement: Placement) -> Owners {
-        let mut owners = Owners::new();
-        for site in self.site_owners(partition, placement) {
-            owners.extend_from_slice(site.nodes);
-        }
-        owners
-    }
-
-    /// Returns the owners of a partition in each site, in the placement's order of sites.
-    pub fn site_owners(
-        &self,
-        partition: Partition,
-        placement: Placement,
-    ) -> impl Iterator<Item = SiteOwners<'_>> {
-        self.counts(placement).filter_map(move |(site, replicas)| {
-            let nodes = self.table(site)?.first(partition, replicas);
-            Some(SiteOwners {
-                site,
-                replicas,
-                nodes,
-            })
-        })
     }
 
     /// Returns the owners that serve the clients of a site: those of that site, or else of the placement's

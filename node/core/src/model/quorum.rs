@@ -8,7 +8,7 @@
 //!
 //! The owners normally form one group. A request for several sites has one group for each site, except for a
 //! strong key. During a ring change, a write has a *joint* quorum, with groups for the old and the new
-//! owners. Every group must reach the [`Threshold`].
+//! owners. Every group must reach the [`Threshold`]. A *voter* is an owner in any group.
 
 mod threshold;
 

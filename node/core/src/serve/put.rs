@@ -67,7 +67,7 @@ enum WritePhase {
     Replicating(Replication, Applied),
 }
 
-/// Starts a write. Its further inputs arrive in [`WriteOp::step`].
+/// Starts a write that `begin_write` has validated. Its further inputs arrive in [`WriteOp::step`].
 pub(crate) fn start(cx: &mut Cx<'_>, mut coordinator: Coordinator) -> Result<WriteOp, ErrorBody> {
     let phase = prepare(cx, &mut coordinator)?;
     Ok(WriteOp { coordinator, phase })
@@ -81,7 +81,7 @@ fn prepare(cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> Result<WritePhase,
     })
 }
 
-/// Phase 2: asks the local replica to create the new version.
+/// Phase 2: asks the local replica to create the new version. The result arrives in `on_applied`.
 fn apply(cx: &mut Cx<'_>, coordinator: &Coordinator, read: ReadResult) -> WritePhase {
     match LocalWrite::start(cx, coordinator, read) {
         Some(local) => WritePhase::Applying(local),

@@ -10,6 +10,8 @@
 //! 3. Pull and merge the records for which the peer has changes that this node lacks.
 //! 4. Push the records for which this node has changes that the peer lacks.
 //!
+//! `Session::advance` drives these steps. The tree is in `storage::trie`, which calls its hashes *sums*.
+//!
 //! Steps 1 and 2 have one request outstanding at a time, while the `Mover` runs steps 3 and 4
 //! concurrently. If a session fails, the records that it has merged remain, and the next session finds
 //! only the remaining differences.
@@ -115,6 +117,35 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Continues the comparison, unless it is paused or waits for the peer or the store.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+        let now = cx.now.mono;
+        let repeated = self
+            .asked
+            .as_mut()
+            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
+        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
+            return SessionStatus::Failed(why);
+        }
+        self.paused_until.take_if(|until| *until <= now);
+        while self.paused_until.is_none() {
+            self.mover.begin_pages(cx, &mut self.tally);
+            if self.is_waiting() {
+                break;
+            }
+            let outcome = match &self.phase {
+                SessionPhase::Compare => self.compare_hashes(cx, trees),
+                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
+                    self.request_listing(cx, trees)
+                }
+            };
+            if outcome != SessionStatus::Going {
+                return outcome;
+            }
+        }
+        SessionStatus::Going
+    }
+
     /// Descends one level: sends the hashes of the subtrees in `work`, which starts with the root. For each
     /// hash that differs, the peer returns those of the children. Differing leaves are listed in batches.
     fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
@@ -239,35 +270,6 @@ impl Session {
         self.needs_another_pass |= found.keys > 0;
         self.mover.enqueue(found.pulls, found.pushes);
         self.phase = SessionPhase::Compare;
-    }
-
-    /// Continues the comparison, unless it is paused or waits for the peer or the store.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
-        let now = cx.now.mono;
-        let repeated = self
-            .asked
-            .as_mut()
-            .map_or(Ok(()), |asked| asked.repeat_if_due(cx, &mut self.tally));
-        if let Err(why) = repeated.and_then(|()| self.mover.advance(cx, &mut self.tally)) {
-            return SessionStatus::Failed(why);
-        }
-        self.paused_until.take_if(|until| *until <= now);
-        while self.paused_until.is_none() {
-            self.mover.begin_pages(cx, &mut self.tally);
-            if self.is_waiting() {
-                break;
-            }
-            let outcome = match &self.phase {
-                SessionPhase::Compare => self.compare_hashes(cx, trees),
-                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => {
-                    self.request_listing(cx, trees)
-                }
-            };
-            if outcome != SessionStatus::Going {
-                return outcome;
-            }
-        }
-        SessionStatus::Going
     }
 
     pub(super) fn new(

@@ -5,7 +5,9 @@
 //!
 //! The coordinator assigns a fallback immediately if it knows that a replica is unreachable. If a
 //! replica times out, or its disk is full or not registered, a fallback is assigned if the quorum still
-//! needs one. Overload alone never causes a replica to be replaced.
+//! needs one. Overload alone never causes a replica to be replaced. No hint is stored if the write completes
+//! before a failure is noticed, or if there is no spare node. Read repair or anti-entropy then updates the
+//! replica.
 //!
 //! A fallback substitutes for one replica at a time, and counts once the hint is on its disk. A replica
 //! and its fallback together contribute at most one acknowledgement to W. Fallbacks never count towards
@@ -20,7 +22,7 @@ use crate::{
 };
 
 impl Replication {
-    /// Asks the next free node of the preference list to store a hint for the unavailable replica `owner`.
+    /// Asks a free node, from the zone with the fewest copies, to store a hint for the replica `owner`.
     fn ask_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         let copies = self.expected_copies(cx);
