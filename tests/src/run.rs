@@ -87,6 +87,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.count_some();
     world.use_some_document();
     world.plan_lifetimes();
+    world.plan_restore();
     world.plan_consumers();
     world.plan_convergence();
     world.probe_overlap();
@@ -184,6 +185,7 @@ impl World {
         self.scrub_everything()?;
         self.verify_everything()?;
         self.read_timed_keys();
+        self.read_restored_keys();
         self.list_everything()?;
         self.query_everything()?;
         self.follow_to_the_end()?;
@@ -540,6 +542,7 @@ impl World {
         faults.extend(self.counters.named());
         faults.extend(self.documents.named());
         faults.extend(self.lifetimes.named());
+        faults.extend(&self.restores.counts);
         faults.extend(self.consumers.named());
         faults.extend([
             ("converged", self.convergence.ended),

@@ -47,6 +47,7 @@ use crate::{
         pages::PageClients,
         queries::Queries,
         redis::RedisQueues,
+        restores::RestoreClient,
         strong::StrongClients,
         swaps::SwapClients,
         tokens::TokenClients,
@@ -202,6 +203,7 @@ pub struct World {
     pub(crate) counters: CounterClients,
     pub(crate) documents: DocumentClients,
     pub(crate) lifetimes: LifetimeClients,
+    pub(crate) restores: RestoreClient,
     /// Clients that send queries.
     pub queries: Queries,
     pub(crate) consumers: Consumers,
@@ -312,6 +314,7 @@ impl World {
             counters: CounterClients::new(&options),
             documents: DocumentClients::new(&options),
             lifetimes: LifetimeClients::new(&options),
+            restores: RestoreClient::new(&options),
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
             convergence: ConvergenceClient::new(options.seed),
@@ -402,6 +405,7 @@ impl World {
             Event::Document => self.use_some_document(),
             Event::DocumentAgain(op) => self.repeat_document_write(op),
             Event::Lifetime(key) => self.use_timed_key(key),
+            Event::Restore => self.continue_restores(),
             Event::Follow(consumer) => self.follow(consumer),
             Event::Converge => self.ask_whether_converged(),
             Event::Overlap => self.probe_overlap(),
@@ -485,6 +489,7 @@ impl World {
         self.convergence_heard(serial, &heard);
         self.overlap_heard(serial, &heard);
         self.lifetime_heard(serial, &heard);
+        self.restore_heard(serial, &heard);
         let call = self.workload.call(serial);
         if let Some(Call::Query(asked)) = &call {
             self.query_heard(asked, &heard);

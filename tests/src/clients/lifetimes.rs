@@ -99,7 +99,7 @@ pub(crate) struct LifetimeClients {
     writes: u64,
 }
 
-fn bucket_name(mode: Mode) -> String {
+pub(super) fn bucket_name(mode: Mode) -> String {
     format!("{PREFIX}{mode:?}").to_lowercase()
 }
 

@@ -83,6 +83,7 @@ impl World {
                 self.counters.members.minted(key, op.id);
                 self.documents.minted(op.id, self.now);
                 self.lifetimes.minted(op.id);
+                self.restores.minted(key, op.id);
                 false
             }
             NodeEvent::Reached(mark) => {

@@ -65,6 +65,8 @@ pub enum Event {
     DocumentAgain(usize),
     /// The client of the expiring key with this number takes its next step.
     Lifetime(usize),
+    /// The client that restores backups sends its next request.
+    Restore,
     /// The consumer with this number asks for a page of its feed.
     Follow(usize),
     /// The operator asks whether the replicas have converged.
