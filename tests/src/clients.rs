@@ -10,6 +10,7 @@ pub mod feeds;
 pub mod history;
 pub(crate) mod lifetimes;
 mod listings;
+mod monitoring;
 pub mod operator;
 pub mod overlap;
 pub mod pages;

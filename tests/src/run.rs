@@ -83,6 +83,7 @@ pub fn run(options: Options, print: bool) -> Report {
         world.queue.plan(pause, Event::Operator);
     }
     world.list_some();
+    world.request_some_report();
     world.query_some();
     world.count_some();
     world.use_some_document();

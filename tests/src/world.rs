@@ -400,6 +400,7 @@ impl World {
             Event::Operator => self.operate(),
             Event::Cancel(node, serial) => self.cancel(node, serial),
             Event::List => self.list_some(),
+            Event::Monitor => self.request_some_report(),
             Event::Query => self.query_some(),
             Event::Count => self.count_some(),
             Event::Document => self.use_some_document(),

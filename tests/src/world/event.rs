@@ -55,6 +55,8 @@ pub enum Event {
     Again(u64),
     /// A client lists keys.
     List,
+    /// The operator requests a report.
+    Monitor,
     /// A client begins a query.
     Query,
     /// A client begins an operation on a counter or a set.
