@@ -89,6 +89,8 @@ pub struct Classes {
     /// The node that loses its data directory is not in the ring yet, and the loss often happens while it
     /// joins.
     pub lost_joiner: bool,
+    /// A process starts with few reserved actor epochs, as if it had run for long, and must reserve more.
+    pub short_lease: bool,
 }
 
 impl Classes {
@@ -434,6 +436,7 @@ impl Options {
             .with_long_outages()
             .with_upgrade()
             .with_write_pages()
+            .with_short_leases()
             .with_corrupt_transfers()
     }
 

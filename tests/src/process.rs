@@ -32,6 +32,8 @@ use crate::{
 pub const CONTEXT_SECRET: [u8; 32] = [0x51; 32];
 /// The simulated cluster's id.
 pub const CLUSTER: u128 = 0x5175_6f72_6174_6500_0000_0000_0000_0001;
+/// How many actor epochs are left when a process starts with a short lease.
+const SHORT_LEASE: u64 = 50;
 
 /// An input of the state machine.
 #[derive(Debug)]
@@ -149,7 +151,7 @@ impl Process {
         let stored = self.disk.synced(Table::Meta, META_IDENTITY_KEY);
         let uuid = u128::from(self.rng.word()) << 64 | u128::from(self.rng.word());
         let amnesia = opened.amnesia.is_some();
-        let (identity, writes) = identity::start(
+        let (mut identity, writes) = identity::start(
             stored.as_deref(),
             CLUSTER,
             self.id,
@@ -157,6 +159,9 @@ impl Process {
             NodeUuid::new(uuid),
         )
         .expect("the identity on this disk is our own");
+        if run.classes.short_lease {
+            identity.lease_start = identity.lease_end - SHORT_LEASE;
+        }
         let ticket = Ticket(0);
         self.disk.commit_now(Command::Write { ticket, writes });
         // A node whose disk has no cluster configuration yet uses the initial one, which already has the

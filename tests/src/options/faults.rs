@@ -111,6 +111,13 @@ impl Options {
         self
     }
 
+    /// In some runs, processes outlive their first reservation of actor epochs.
+    pub(super) fn with_short_leases(mut self) -> Self {
+        self.classes.short_lease =
+            self.extras == Extras::NONE && Rng::new(self.seed, 0x4e54).chance(250_000);
+        self
+    }
+
     /// In most runs, a page of a transfer has only a few records, so that a range takes several pages.
     pub(super) fn with_small_pages(mut self) -> Self {
         let sizes = [1, 600, 4_000, self.limits.transfer_page_bytes];

@@ -216,6 +216,7 @@ impl Options {
         }
         run.with_small_pages()
             .with_few_circles()
+            .with_short_leases()
             .with_upgrade()
             .with_zones()
             .with_long_outages()
