@@ -13,7 +13,7 @@ use quorate_sim::{
     },
 };
 use quorate_store::memory::Image;
-use quorate_wire::{Condition, ErrorCode};
+use quorate_wire::{Condition, ErrorCode, Response};
 
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
@@ -214,5 +214,36 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
         Event::Quarantined { records: 0, .. }
     )));
     story.wait_until_settled();
+    story.end();
+}
+
+#[test]
+fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_copy() {
+    let (mut story, replicas) = begin(640, true);
+    let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
+    let (fallback, other) = (others[0], others[1]);
+    let leaves = [replicas[0], replicas[1]].map(|node| (Stage::Leave, node));
+    let digest = story.stage(other, &leaves);
+    for replica in replicas {
+        story.world.network.set_cut(replica, fallback, true);
+    }
+    story.wait(4_000);
+    // The last hints are queued behind the new configuration, and are synced after its adoption.
+    story.world.inject(Fault::SlowDisk(fallback, 3_000 * MS));
+    story.start_ring(other, commit(&digest));
+    let mut serials = Vec::new();
+    while !story.has_reported(fallback, |event| matches!(event, Event::RingChanged { .. })) {
+        assert!(serials.len() < 100, "the ring change has not begun");
+        let op = story.prepare(KEY, false, None, Condition::None);
+        serials.push(story.start(fallback, op));
+        story.wait(5);
+    }
+    story.wait(200);
+    story.world.network.restore_links();
+    let Some(Response::Written(reply)) = story.hear_operator(serials[serials.len() - 2]) else {
+        panic!("the write has failed");
+    };
+    assert!(story.has_reported(fallback, |event| matches!(event, Event::Minted { .. })));
+    assert!(!reply.stored_on.contains(&format!("n{}", fallback + 1)));
     story.end();
 }
