@@ -22,7 +22,7 @@ use crate::{
     node::parts::Parts,
     runtime::context::Shared,
     serve::{admin::status, range::kinds::ReadPool},
-    storage::{RecordKey, identity::state::Lifecycle},
+    storage::identity::state::Lifecycle,
 };
 
 /// A read-only view of a node's state.
@@ -456,13 +456,6 @@ impl<'a> View<'a> {
                 .totals_by_owner(&self.shared.cluster, &self.shared.replica),
             most,
         )
-    }
-
-    /// Whether this node stores, or is about to store, a hint of this key. Also true while that is
-    /// unknown.
-    #[must_use]
-    pub fn holds_hint_of(self, record_key: &RecordKey) -> bool {
-        self.shared.replica.holds_hint_of(record_key)
     }
 
     /// Whether this node stores, or is about to store, any hint in this partition of the ring that

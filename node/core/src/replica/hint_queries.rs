@@ -55,19 +55,6 @@ impl Replica {
                 .any(Location::is_hint)
     }
 
-    /// True if this node holds or is about to write a hint for this key. Also true until the index
-    /// of hints is complete.
-    pub(crate) fn holds_hint_of(&self, key: &RecordKey) -> bool {
-        let mut busy = self.entries.range(Location::from(key)..);
-        !self.hints.complete
-            || !self.hints.owners_hinted_for(key).is_empty()
-            || busy
-                .by_ref()
-                .map(|(other, _)| other)
-                .take_while(|other| other.key == *key)
-                .any(Location::is_hint)
-    }
-
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
     pub(super) fn require_fsync(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
