@@ -55,6 +55,8 @@ pub enum Event {
     Again(u64),
     /// A client lists keys.
     List,
+    /// The operator requests a report.
+    Monitor,
     /// A client begins a query.
     Query,
     /// A client begins an operation on a counter or a set.
@@ -65,6 +67,8 @@ pub enum Event {
     DocumentAgain(usize),
     /// The client of the expiring key with this number takes its next step.
     Lifetime(usize),
+    /// The client that restores backups sends its next request.
+    Restore,
     /// The consumer with this number asks for a page of its feed.
     Follow(usize),
     /// The operator asks whether the replicas have converged.
