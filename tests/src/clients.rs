@@ -15,6 +15,7 @@ pub mod overlap;
 pub mod pages;
 pub mod queries;
 pub mod redis;
+pub(crate) mod revocations;
 pub mod strong;
 pub(crate) mod swaps;
 pub mod terms;

@@ -8,6 +8,7 @@
 mod last_writes;
 pub(crate) mod maintenance;
 pub mod replay;
+mod salvage;
 pub mod shrink;
 pub mod soak;
 pub mod without;
@@ -93,6 +94,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_drain();
     world.plan_upgrade();
     world.plan_define();
+    world.plan_only_copy_losses();
     world.take_some_token();
     world.swap_some();
     world.plan_strong();
@@ -113,6 +115,12 @@ pub fn run(options: Options, print: bool) -> Report {
     };
     if world.broken.is_none() {
         let ruling = world.write_everything();
+        world.rule(ruling);
+    }
+    if world.broken.is_none() {
+        let ruling = world
+            .check_revocations()
+            .and_then(|()| world.salvage_quarantines());
         world.rule(ruling);
     }
     world.report(rounds)
@@ -498,6 +506,7 @@ impl World {
             ("swaps", self.swaps.oracle.count),
             ("rollbacks", self.swaps.oracle.rollbacks.count()),
             ("tokens", self.tokens.oracle.count()),
+            ("revocations", self.revocations.acknowledged.len() as u64),
             ("lost", net.lost),
             ("cut", net.cut),
             ("doubled", net.doubled),

@@ -47,6 +47,7 @@ use crate::{
         pages::PageClients,
         queries::Queries,
         redis::RedisQueues,
+        revocations::Revocations,
         strong::StrongClients,
         swaps::SwapClients,
         tokens::TokenClients,
@@ -209,6 +210,7 @@ pub struct World {
     pub convergence: ConvergenceClient,
     pub(crate) overlap: OverlapClient,
     pub(crate) pages: PageClients,
+    pub(crate) revocations: Revocations,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
@@ -314,6 +316,7 @@ impl World {
             lifetimes: LifetimeClients::new(&options),
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
+            revocations: Revocations::new(options.seed),
             convergence: ConvergenceClient::new(options.seed),
             pages: PageClients::new(options.seed),
             overlap: OverlapClient::new(options.seed),
@@ -510,6 +513,7 @@ impl World {
     }
 
     fn operate(&mut self) {
+        self.maybe_revoke();
         let config = Arc::clone(self.rings.newest());
         if !self.remove_dead_nodes()
             && let Some(request) = self.operator.ask(&config)

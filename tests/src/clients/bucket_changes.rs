@@ -58,8 +58,8 @@ impl BucketChanges {
     }
 
     /// Chooses the mode and the quorums of a new bucket.
-    fn some_settings(&mut self, mut options: BucketOptions) -> BucketOptions {
-        let n = *self.rng.pick(&[1, 2, 3]);
+    fn some_settings(&mut self, mut options: BucketOptions, n: Option<u8>) -> BucketOptions {
+        let n = n.unwrap_or_else(|| *self.rng.pick(&[1, 2, 3]));
         options.n = Some(n);
         options.mode =
             Some(
@@ -87,16 +87,17 @@ impl BucketChanges {
         options
     }
 
-    fn wish(&mut self) -> Request {
+    /// Returns a random change, or with `n`, the creation of a bucket with that many replicas.
+    fn wish(&mut self, n: Option<u8>) -> Request {
         self.mark += 1;
-        let kind = self.rng.index(6);
+        let kind = if n.is_some() { 0 } else { self.rng.index(6) };
         let name = (*self.rng.pick(&BUCKETS)).to_owned();
         let options = BucketOptions {
             value_bytes_max: Some(self.mark),
             ..BucketOptions::default()
         };
         let change = match kind {
-            0..=2 => BucketChange::Create(self.some_settings(options)),
+            0..=2 => BucketChange::Create(self.some_settings(options, n)),
             3 => BucketChange::Set(options),
             _ => BucketChange::Drop,
         };
@@ -124,14 +125,18 @@ impl World {
         let twice = self.bucket_changes.rng.chance(400_000);
         for _ in 0..=usize::from(twice) {
             let target = self.bucket_changes.rng.index(self.bucket_changes.nodes);
-            self.define(target);
+            self.define(target, None);
         }
         self.plan_define();
     }
 
+    pub(crate) fn create_single_replica_bucket(&mut self, target: usize) {
+        self.define(target, Some(1));
+    }
+
     /// Sends one change of a bucket to a node.
-    fn define(&mut self, target: usize) {
-        let request = self.bucket_changes.wish();
+    fn define(&mut self, target: usize, n: Option<u8>) {
+        let request = self.bucket_changes.wish(n);
         let call = Call::Define(self.bucket_changes.mark);
         let client = self.options.workload.clients;
         let attempt = self.workload.attempt(client, target, BUDGET, call, request);

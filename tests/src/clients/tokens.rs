@@ -34,7 +34,7 @@ enum Action {
 pub(crate) struct TokenClients {
     rng: Rng,
     callers: Callers,
-    is_on: bool,
+    pub(crate) is_on: bool,
     pub(crate) oracle: Tokens,
     pub(crate) losses: Losses,
 }

@@ -15,7 +15,7 @@ use quorate_store::memory::Rot;
 use crate::{
     faults::nemesis::{Corruption, Fault},
     oracle::gaps::{Replicas, contains, overlap},
-    world::{Event, World},
+    world::{Event, World, rng::Rng},
 };
 
 const MS: u64 = 1_000_000;
@@ -122,21 +122,67 @@ impl World {
         if self.nemesis.disks.chance(30_000) {
             self.accept_losses();
         }
-        if let Some(key) = keys
-            .iter()
-            .find(|key| replicas.has_single_replica(key.bucket))
-            && self.keeps_uncovered_gaps()
+        if self.tokens.is_on
+            && self.nemesis.disks.chance(200_000)
+            && self.lose_only_copy(&replicas, node)
         {
-            let gap = self.block_around(key, &keys);
-            // During a ring change, the other owner may have a copy.
-            if self.rings.is_stable() && replicas.serving(self, key) == [node] {
-                self.tokens.losses.keys.insert(key.clone());
-            }
-            self.count_corruption(node, "uncovered_gaps");
-            return self.lose_range(node, gap);
+            return;
         }
         keys.retain(|key| replicas.writes_two_copies(key.bucket));
         self.corrupt_one_of(&replicas, node, &keys);
+    }
+
+    /// In some runs with corruption, schedules the creation of single-replica buckets and the loss of their
+    /// blocks. Random bucket changes alone seldom lead to a gap that no replica covers.
+    pub(crate) fn plan_only_copy_losses(&mut self) {
+        let mut rng = Rng::new(self.options.seed, 0x1c09);
+        let changes_ring = self.options.ring_interval.is_some();
+        if !self.has_bit_rot()
+            || !self.keeps_uncovered_gaps()
+            || self.options.sites.is_on()
+            || !rng.chance(if changes_ring { 750_000 } else { 300_000 })
+        {
+            return;
+        }
+        self.tokens.is_on = true;
+        let step = self.options.duration / 12;
+        for number in 0..12 {
+            let fault = Event::Fault(Fault::Corruption(Corruption::OnlyCopy));
+            self.queue.plan(number * step + rng.between(1, step), fault);
+        }
+    }
+
+    /// Destroys a block of a single-replica bucket, or creates such a bucket. Sometimes accepts the earlier
+    /// losses instead.
+    pub(super) fn lose_any_only_copy(&mut self) {
+        if self.nemesis.disks.chance(100_000) {
+            return self.accept_losses();
+        }
+        let replicas = Replicas::new(self.rings.newest());
+        let count = self.processes.len();
+        let first = self.nemesis.disks.index(count);
+        if !(first..first + count).any(|node| self.lose_only_copy(&replicas, node % count)) {
+            self.create_single_replica_bucket(first);
+        }
+    }
+
+    /// Destroys a node's block of a single-replica bucket. Returns false if the fault is skipped.
+    fn lose_only_copy(&mut self, replicas: &Replicas, node: usize) -> bool {
+        let keys = self.record_keys_on(node);
+        let found = keys
+            .iter()
+            .find(|key| replicas.has_single_replica(key.bucket));
+        let Some(key) = found.filter(|_| self.keeps_uncovered_gaps()) else {
+            return false;
+        };
+        let gap = self.block_around(key, &keys);
+        // During a ring change, the other owner may have a copy.
+        if self.rings.is_stable() && replicas.serving(self, key) == [node] {
+            self.tokens.losses.keys.insert(key.clone());
+        }
+        self.count_corruption(node, "uncovered_gaps");
+        self.lose_range(node, gap);
+        true
     }
 
     /// Corrupts a record or a block of contents that are being loaded, served or retained.
@@ -203,8 +249,7 @@ impl World {
     fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> Gap {
         let rng = &mut self.nemesis.disks;
         // Other runs may create buckets whose writes have one copy.
-        let has_fixed_buckets =
-            self.options.bucket_interval.is_none() && !self.options.sites.is_on();
+        let has_fixed_buckets = !self.tokens.is_on && !self.options.sites.is_on();
         let bucket = (!has_fixed_buckets || rng.chance(750_000)).then_some(key.bucket);
         let in_block = |other: &&RecordKey| bucket.is_none_or(|id: BucketId| id == other.bucket);
         let mut tokens: Vec<u64> = stored.iter().filter(in_block).map(|it| it.token).collect();

@@ -241,6 +241,7 @@ impl World {
     fn corruption(&mut self, corruption: Corruption) {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
+            Corruption::OnlyCopy => self.lose_any_only_copy(),
             Corruption::AnyHint => self.corrupt_any_hint(),
             Corruption::LoadedRecord => self.corrupt_loaded_record(),
             Corruption::BitRot(key) => {

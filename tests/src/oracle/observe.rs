@@ -293,6 +293,7 @@ impl World {
             self.trace
                 .line(self.now, format_args!("{name}: {serial} = {response:?}"));
         }
+        self.record_revocation(&attempt.request, &response);
         self.record_progress(&attempt.call, &response);
         if let Response::Maintenance(MaintenanceReply::Verify(verified)) = &response {
             self.verified = Some(Verified::clone(verified));
