@@ -17,6 +17,7 @@ pub mod pages;
 pub mod queries;
 pub mod redis;
 pub(crate) mod restores;
+pub(crate) mod revocations;
 pub mod strong;
 pub(crate) mod swaps;
 pub mod terms;
