@@ -422,6 +422,11 @@ impl StrongReadOp {
         }
         if std::mem::take(&mut self.is_in_usual_time) {
             self.hedge(cx);
+            // During a ring change, all replicas were asked at once, and one may be dead. If the others
+            // differ, waiting for a second timeout could use up the request's time.
+            if self.quorum.is_joint() {
+                return self.check_quorum(cx);
+            }
             return self.wait();
         }
         for (node, request) in self.states.pending_requests() {
