@@ -221,7 +221,7 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
 fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_copy() {
     let (mut story, replicas) = begin(640, true);
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
-    let (fallback, other) = (others[0], others[1]);
+    let (fallback, other) = (others[1], others[0]);
     let leaves = [replicas[0], replicas[1]].map(|node| (Stage::Leave, node));
     let digest = story.stage(other, &leaves);
     for replica in replicas {
@@ -238,12 +238,12 @@ fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_c
         serials.push(story.start(fallback, op));
         story.wait(5);
     }
+    assert!(story.has_reported(fallback, |event| matches!(event, Event::Minted { .. })));
     story.wait(200);
     story.world.network.restore_links();
     let Some(Response::Written(reply)) = story.hear_operator(serials[serials.len() - 2]) else {
         panic!("the write has failed");
     };
-    assert!(story.has_reported(fallback, |event| matches!(event, Event::Minted { .. })));
     assert!(!reply.stored_on.contains(&format!("n{}", fallback + 1)));
     story.end();
 }

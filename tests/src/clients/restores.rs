@@ -297,7 +297,7 @@ impl World {
         } = &mut self.restores;
         if keys.last().is_none_or(Key::is_finished) {
             let focus = self.options.focus.as_ref();
-            let mode = focus.map_or(*rng.pick(&MODES), |focus| focus.mode);
+            let mode = focus.map_or_else(|| *rng.pick(&MODES), |focus| focus.mode);
             let is_large =
                 mode == Mode::Document && self.options.has_usual_limits() && rng.chance(300_000);
             keys.push(Key::new(mode, is_large));

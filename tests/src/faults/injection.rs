@@ -121,7 +121,7 @@ impl World {
                 }
             }
             Fault::IsolatedStart(node, lasts, offset_ms) => {
-                self.start_isolated(node, lasts, offset_ms)
+                self.start_isolated(node, lasts, offset_ms);
             }
             Fault::SlowDisk(node, lasts) => {
                 self.processes[node].disk.set_slow(true);

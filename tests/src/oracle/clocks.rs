@@ -128,7 +128,8 @@ impl World {
             return Ok(());
         };
         let date_ms = op.id.and_then(|id| stamps::date_ms(id.id));
-        let latest_ms = date_ms.map_or(self.correct_ms(self.now) + AGREEMENT_MS, |ms| ms + 1)
+        let latest_ms = date_ms
+            .map_or_else(|| self.correct_ms(self.now) + AGREEMENT_MS, |ms| ms + 1)
             + stamps::PROMPT_MS;
         let expected =
             self.correct_ms(op.started) - BEHIND_MAX_MS + op.ttl_ms..=latest_ms + op.ttl_ms;

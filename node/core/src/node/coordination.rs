@@ -172,7 +172,7 @@ impl Parts {
                 vote,
             } => agreement.on_vote(cx, directory, from, epoch, ballot, vote),
             RingMessage::ClusterConfig(bytes) => {
-                agreement.learn_encoded_config(cx, directory, &bytes)
+                agreement.learn_encoded_config(cx, directory, &bytes);
             }
             RingMessage::Stale(bytes) => {
                 let fencing = &mut self.fencing;
@@ -183,7 +183,7 @@ impl Parts {
             // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
             RingMessage::RaiseDirectory(version) => {
-                agreement.raise_directory(cx, from, id, version)
+                agreement.raise_directory(cx, from, id, version);
             }
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => {

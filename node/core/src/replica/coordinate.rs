@@ -132,12 +132,9 @@ impl Replica {
             Coordinated::AlreadyApplied => {
                 let mut known = local.expect("the key knows the operation").into_owned();
                 if let Some(retry) = retry {
-                    changed |= known.record_replaced_ops(
-                        retry.op,
-                        &retry.context,
-                        retry.written_at_ms,
-                        retry.now_ms,
-                    );
+                    let issued_ms = retry.written_at_ms;
+                    changed |=
+                        known.record_replaced_ops(retry.op, &retry.context, issued_ms, now_ms);
                 }
                 if changed {
                     entry.latest = encode_record(&location.key, known, suspect);
