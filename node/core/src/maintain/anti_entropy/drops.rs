@@ -140,6 +140,8 @@ impl Drops {
             && !cx.replica.has_jobs_in(deletion.bucket)
         {
             forest.forget_bucket(deletion.bucket);
+            cx.replica
+                .forget_unowned_damage(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
                 cx.out.event(Event::DroppedRemoved {
                     records: deletion.deleted,
