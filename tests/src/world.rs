@@ -240,24 +240,11 @@ impl World {
     /// Returns a world in which every node has just been started for the first time.
     #[must_use]
     pub fn new(options: Options, print: bool) -> Self {
-        let mut rng = Rng::new(options.seed, 0x3041);
         let workload = Workload::new(&options);
         let count = options.nodes + options.spare;
         let names: Vec<String> = (1..=count).map(|node| format!("n{node}")).collect();
         let layout = Layout::new(&names, &options, workload.keys());
-        let processes: Vec<Process> = names
-            .iter()
-            .enumerate()
-            .map(|(node, name)| {
-                let drift = rng.below(500);
-                let skew = skew(&mut rng, &options);
-                let skew = if options.may_be_wrong(node) { skew } else { 0 };
-                let offset = skew + options.wall_shift_ms;
-                let clock = Clock::new(drift, offset);
-                let disk = Disk::new(options.disk.clone(), Rng::new(rng.word(), 1));
-                Process::new(name.clone(), clock, disk, Rng::new(rng.word(), 2))
-            })
-            .collect();
+        let processes = processes(&names, &options);
         let keys = options.workload.keys;
         let mut world = Self {
             now: 0,
@@ -818,6 +805,24 @@ const AUDIT_INTERVAL: u64 = 1_000_000_000;
 pub(crate) const REFUSAL: u64 = 2_000_000;
 /// How long a node stays down after it stopped itself, in nanoseconds.
 pub(crate) const RESTART: u64 = 1_000_000_000;
+
+/// Returns a stopped process with its own clock and an empty disk for each name.
+fn processes(names: &[String], options: &Options) -> Vec<Process> {
+    let mut rng = Rng::new(options.seed, 0x3041);
+    names
+        .iter()
+        .enumerate()
+        .map(|(node, name)| {
+            let drift = rng.below(500);
+            let skew = skew(&mut rng, options);
+            let skew = if options.may_be_wrong(node) { skew } else { 0 };
+            let offset = skew + options.wall_shift_ms;
+            let clock = Clock::new(drift, offset);
+            let disk = Disk::new(options.disk.clone(), Rng::new(rng.word(), 1));
+            Process::new(name.clone(), clock, disk, Rng::new(rng.word(), 2))
+        })
+        .collect()
+}
 
 fn skew(rng: &mut Rng, options: &Options) -> i64 {
     if !options.classes.clock {
