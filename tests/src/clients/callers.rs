@@ -50,6 +50,8 @@ pub struct Callers {
     rng: Rng,
     writers: Writers,
     dates_ids: bool,
+    /// How far the libraries' estimate of cluster time is behind, in milliseconds.
+    lag_ms: u64,
     /// The node that a client stays with.
     nodes: BTreeMap<usize, usize>,
 }
@@ -62,6 +64,12 @@ impl Callers {
             rng: Rng::new(options.seed, stream),
             writers: Writers::default(),
             dates_ids: options.dated_ids,
+            // A write can then be dated before the version that it replaces.
+            lag_ms: if options.lww && options.focus.is_some() {
+                100
+            } else {
+                0
+            },
             nodes: BTreeMap::new(),
         }
     }
@@ -72,7 +80,11 @@ impl Callers {
         let is_foreign = client % 3 == 2;
         let random = self.rng.word();
         let id = if !is_foreign {
-            let date_ms = if self.dates_ids { time_ms } else { 0 };
+            let date_ms = if self.dates_ids {
+                time_ms - self.lag_ms
+            } else {
+                0
+            };
             self.writers.begin(date_ms, || random)
         } else if self.rng.chance(250_000) || !self.dates_ids {
             u128::from(random)

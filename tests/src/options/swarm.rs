@@ -141,7 +141,8 @@ const FAULTS: &[Ingredient] = &[
         run.classes.disk_low = rng.chance(500_000);
     }),
     ("overload", 1, |run, rng, _| {
-        run.classes.overload = true;
+        // Bursts go to the plain keys, which the other modes hardly use.
+        run.classes.overload = !run.data.counters && !run.data.documents && run.strong.clients == 0;
         super::faults::lower_limits(&mut run.limits, rng);
     }),
     ("message_loss", 2, |run, _, _| run.net.loss = 50_000),
