@@ -382,6 +382,7 @@ impl World {
             (Call::Write(index), Response::Written(reply)) => {
                 let listing = self.listing(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
+                super::stamps::replaced_its_context(&self.history, *index, &listing)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
                 conditional::acknowledged(self.history.op(*index), reply, self.now)?;

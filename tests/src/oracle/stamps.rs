@@ -20,7 +20,7 @@ use quorate_core::{
 };
 use quorate_wire::{IdParts, Request};
 
-use super::{Broken, CheckResult};
+use super::{Broken, CheckResult, Listing};
 use crate::{
     clients::history::{History, OpIndex, OpStatus, Reuse, index_of},
     process::{CLUSTER, CONTEXT_SECRET, Input},
@@ -145,6 +145,24 @@ impl Stamps {
         }
         Ok(())
     }
+}
+
+/// Checks that an acknowledged write has not lost against a version that its author had seen. Unlike
+/// [`Stamps::minted`], this does not rely on the timestamp that the node reports.
+pub(super) fn replaced_its_context(
+    history: &History,
+    index: OpIndex,
+    listing: &Listing,
+) -> CheckResult {
+    let op = history.op(index);
+    let mut seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
+    // A write that was applied twice may have a higher timestamp than the one that was seen.
+    let winner =
+        seen.find(|seen| listing.ops.contains(seen) && history.op(**seen).stamps.len() == 1);
+    winner.map_or(Ok(()), |winner| {
+        let detail = format!("{index:?} has lost against {winner:?}, which its author had seen");
+        Err(Broken::new(PROMISE, listing.at, detail))
+    })
 }
 
 /// How the attempts of a write have reached one process.
