@@ -217,6 +217,16 @@ pub(crate) fn refill(
     placements: &[Placement],
     gaps: &[Gap],
 ) -> Vec<Transfer> {
+    // Join overlapping gaps, so that no token is pulled twice from one source.
+    let mut gaps = gaps.to_vec();
+    gaps.sort_unstable();
+    gaps.dedup_by(|next, joined| {
+        let overlaps = next.bucket == joined.bucket && next.first <= joined.last;
+        if overlaps {
+            joined.last = joined.last.max(next.last);
+        }
+        overlaps
+    });
     let mut transfers = Vec::new();
     for whole in rebuild(ring, me, placements) {
         let within = gaps
@@ -237,6 +247,17 @@ mod tests {
     use quorate_ring::{Change, Member, NodeUuid, Partitions, Plan, Staged};
 
     use super::*;
+
+    #[test]
+    fn refill_pulls_overlapping_gaps_once() {
+        let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
+        let members = ["n1", "n2", "n3"].map(member).to_vec();
+        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let plan = |gaps: &[Gap]| refill(&ring, NodeId::of_name("n1"), &[Placement::new(3)], gaps);
+        let overlapping = [Gap::new(5, 20), Gap::new(1, 9), Gap::new(6, 7)];
+        assert_eq!(plan(&overlapping), plan(&[Gap::new(1, 20)]));
+        assert_eq!(plan(&overlapping).len(), 2);
+    }
 
     #[test]
     fn the_member_that_stays_alone_pulls_everything_from_those_that_leave() {
