@@ -206,7 +206,12 @@ impl Editor<'_> {
         let seen = tags_of(entries, |entry| self.sees(entry) || is_redundant(entry));
         let ranks = entries.iter().map(|entry| entry.source.rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
-        let mut reserves = tags_of(entries, |entry| self.source.rank() < entry.source.rank());
+        // Without a certain rank, a copy of any current value may replace this write elsewhere.
+        let may_outrank = |entry: &Entry| {
+            let is_current_leaf = !entry.is_reserve && matches!(entry.content, Content::Leaf(_));
+            self.source.rank() < entry.source.rank() || !self.is_rank_certain && is_current_leaf
+        };
+        let mut reserves = tags_of(entries, may_outrank);
         reserves.retain(|tag| seen.contains(tag));
         reserves.extend(
             highest

@@ -148,6 +148,26 @@ fn the_later_of_such_writes_stays_although_both_have_replaced_a_still_later_one(
     );
 }
 
+/// Each coordinator gives such a write its own date, so the second copy of each outranks all else.
+#[test]
+fn one_of_two_undated_writes_that_replace_each_other_stays_beside_a_concurrent_value() {
+    let undated = |number, at| {
+        let mut request = patch(number, &format!(r#"{{"a":{number}}}"#));
+        request.write.sent_ms = Some(NOW_MS);
+        request.write.written_at_ms = NOW_MS + at;
+        request
+    };
+    let mut replicas = starting_with(&put(0, r#"{"b":0}"#));
+    let concurrent = patch(3, r#"{"a":3}"#).after(&replicas.context(0));
+    for (at, first, second) in [(0, 1, 2), (1, 2, 1)] {
+        replicas.write(at, &undated(first, 1));
+        replicas.write(at, &concurrent);
+        replicas.write(at, &undated(second, 5));
+    }
+    let merged = replicas.heal();
+    assert!(merged.contains(['1', '2']), "{merged}");
+}
+
 /// The second write keeps the first value as a reserve. A late copy then replaces the second write, and
 /// disappears in the merge, because the other side has replaced its twin.
 #[test]
