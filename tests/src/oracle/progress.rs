@@ -27,7 +27,7 @@ impl World {
         self.focused_writes += u64::from(self.faulty && is_in_focus && is_written);
     }
 
-    /// Prolongs a focused run whose faults have let too few writes succeed, and fails it if that does not help.
+    /// Prolongs a focused run in which too few writes have succeeded, and fails it if that does not help.
     pub(crate) fn require_progress(&mut self) {
         while self.options.focus.is_some()
             && self.focused_writes < WRITES_MIN

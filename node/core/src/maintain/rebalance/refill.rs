@@ -54,8 +54,8 @@ use crate::{
 
 /// How often a node with a lost range asks whether another replica has become complete.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// How often a node pulls again from sources that are still starting, before it inherits a gap. It cannot wait
-/// indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
+/// How often a node pulls again from sources that are still starting, before it inherits a gap. It cannot
+/// wait indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
 const REPEATED_PULLS_MAX: u32 = 10;
 /// A transfer of this bucket, which never exists, brings only the source's report of its gaps.
 const PROBE_BUCKET: BucketId = BucketId(u64::MAX);
