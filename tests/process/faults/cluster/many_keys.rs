@@ -86,8 +86,10 @@ fn many_keys_wait_for_memory_longer_than_a_single_one() {
     let web = HttpClient::of(&dev, 1);
     let mut redis = Redis::ready(&dev, 1);
     assert_eq!(redis.ask("SELECT 1"), "+OK");
-    let path = "/kv/default/large?timeout=1m";
-    assert_eq!(web.put(path, &vec![b'x'; 1_000_000], &[]).status, 200);
+    // The reads keep the default timeout, because a longer one would also make them wait longer for memory.
+    let path = "/kv/default/large";
+    let written = web.put(&format!("{path}?timeout=1m"), &vec![b'x'; 1_000_000], &[]);
+    assert_eq!(written.status, 200);
     let reads = web.head("GET", path, &[], None).repeat(20);
     let mut unread = Vec::new();
     let mut is_refused = || {
