@@ -5,8 +5,6 @@
 //! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`] are refused. No memory is reserved
 //! for items that a body only announces.
 
-mod erased;
-
 use bytes::BytesMut;
 use rmp_serde::decode::{Error as BodyError, ReadRefReader};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -43,11 +41,7 @@ pub enum DecodeError {
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
     // Validate the structure first: serde would reserve memory for any array length that the body claims.
     check_structure(body)?;
-    erased::deserialize(&mut BodyReader::from_read_ref(body)).map_err(mismatch)
-}
-
-fn mismatch(error: serde::de::value::Error) -> DecodeError {
-    BodyError::Syntax(error.to_string()).into()
+    Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
 }
 
 type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;
