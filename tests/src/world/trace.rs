@@ -105,7 +105,7 @@ pub fn fingerprint(message: &Message) -> u64 {
             ReplicaState::Unreadable => name(8, *id, &[]),
         },
         Message::ReadRange { id, request, .. } => name(9, *id, &request.keys.start),
-        Message::RangePage { id, page } => name(10, *id, &Head::of(page).bytes),
+        Message::RangePage { id, page } => name(10, *id, &head(page)),
         Message::Status { id, .. } => name(13, *id, &[]),
         Message::StatusReport { id, .. } => name(14, *id, &[]),
         Message::Tree { id, body } => {
@@ -120,13 +120,13 @@ pub fn fingerprint(message: &Message) -> u64 {
             let weight = body.weight() as u64;
             name(28, *id, &weight.to_le_bytes())
         }
-        Message::StaleEntries { entries } => name(36, RpcId(0), &Head::of(entries).bytes),
-        Message::Watch { id, request } => name(37, *id, &Head::of(request).bytes),
+        Message::StaleEntries { entries } => name(36, RpcId(0), &head(entries)),
+        Message::Watch { id, request } => name(37, *id, &head(request)),
         Message::Watching { id } => name(11, *id, &[]),
         Message::Notify { id } => name(12, *id, &[]),
-        Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
-        Message::Strong { id, request, .. } => name(31, *id, &Head::of(request).bytes),
-        Message::StrongVoted { id, vote } => name(45, *id, &Head::of(vote).bytes),
+        Message::Gc { id, body } => name(29, *id, &head(body)),
+        Message::Strong { id, request, .. } => name(31, *id, &head(request)),
+        Message::StrongVoted { id, vote } => name(45, *id, &head(vote)),
         Message::Members { members } => name(26, RpcId(0), members),
         Message::Announce { who, .. } => {
             name(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
@@ -154,31 +154,12 @@ fn name(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
 
 const HEAD_BYTES: usize = 64;
 
-/// The first bytes of a value's `Debug` output. Formatting stops when the buffer is full.
-#[derive(Default)]
-struct Head {
-    bytes: Vec<u8>,
-}
-
-impl Head {
-    fn of(value: &impl fmt::Debug) -> Self {
-        use fmt::Write as _;
-        let mut head = Self::default();
-        // `Head` returns an error to stop the formatting when it is full.
-        let _ = write!(head, "{value:?}");
-        head
-    }
-}
-
-impl fmt::Write for Head {
-    fn write_str(&mut self, part: &str) -> fmt::Result {
-        self.bytes.extend_from_slice(part.as_bytes());
-        if self.bytes.len() < HEAD_BYTES {
-            Ok(())
-        } else {
-            Err(fmt::Error)
-        }
-    }
+/// Returns the first bytes of a value's encoding, which unlike its `Debug` output survive a renaming in Rust.
+fn head(value: &impl serde::Serialize) -> [u8; HEAD_BYTES] {
+    let mut head = [0; HEAD_BYTES];
+    // The encoder stops with an error when the buffer is full.
+    let _ = rmp_serde::encode::write(&mut head.as_mut_slice(), value);
+    head
 }
 
 /// Returns the approximate size of a message on a link in bytes, computed without encoding it.
