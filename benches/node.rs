@@ -15,7 +15,9 @@ use quorate_core::{
     model::{
         gc_epoch::GcEpoch,
         limits::Limits,
-        versions::{ContextKey, Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate},
+        versions::{
+            ContextKey, Coordinated, Minter, OpId, Retry, VersionSet, VersionWrite, coordinate,
+        },
     },
     node::{Node, Options, StoredRing},
     storage::{
@@ -63,7 +65,7 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         sent_ms: None,
         expires_at_ms: None,
         stamp: None,
-        repeated: false,
+        retry: Retry::No,
         now_ms: 1,
     };
     let mut minter = Minter::new(NodeUuid::new(number), 1, 100);

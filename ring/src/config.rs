@@ -15,7 +15,7 @@ use crate::{
     member::Member,
     ring::{MEMBERS_MAX, Ring},
     token::Token,
-    version::ClusterVersion,
+    version::{ClusterVersion, NotFinalized},
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
@@ -138,8 +138,8 @@ impl ClusterConfig {
     /// Returns the first configuration of a cluster. No data directory is registered for its members yet.
     ///
     /// A founder with an empty directory cannot tell whether its cluster is new or in the middle of an
-    /// upgrade. This configuration therefore has the oldest cluster version. Only a new cluster still has to
-    /// choose its successor, which gets the newest version.
+    /// upgrade. This configuration therefore has cluster version 1, in every release, because its successor
+    /// contains its hash. Only a new cluster has yet to choose that successor, which gets the newest version.
     #[must_use]
     pub fn founding(ring: Ring) -> Self {
         Self {
@@ -157,8 +157,20 @@ impl ClusterConfig {
             note: "founded".to_owned(),
             buckets: Vec::new(),
             access: Vec::new(),
-            version: ClusterVersion::OLDEST,
+            version: ClusterVersion::V1,
         }
+    }
+
+    /// Checks that the cluster version is recent enough for this release.
+    ///
+    /// # Errors
+    ///
+    /// If it is too old, unless this is the [founding](Self::founding) configuration.
+    pub fn check_version(&self) -> Result<(), NotFinalized> {
+        if self.previous != 0 && self.version < ClusterVersion::OLDEST {
+            return Err(NotFinalized);
+        }
+        Ok(())
     }
 
     /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.

@@ -70,4 +70,4 @@ pub use plan::{Move, Plan};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
 pub use staged::{Change, Staged, Target};
 pub use token::Token;
-pub use version::ClusterVersion;
+pub use version::{ClusterVersion, NotFinalized};

@@ -14,14 +14,14 @@ use std::fmt;
 pub struct ClusterVersion(u16);
 
 impl ClusterVersion {
-    /// The formats of release 0.3.
+    /// The formats of release 0.3, and the version of every founding configuration.
     pub const V1: Self = Self(1);
     /// The formats of release 0.4.
     pub const V2: Self = Self(2);
     /// The formats of release 0.5.
     pub const V3: Self = Self(3);
     /// The oldest version in which this release can run.
-    pub const OLDEST: Self = Self::V1;
+    pub const OLDEST: Self = Self::V2;
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V3;
 
@@ -50,3 +50,11 @@ impl fmt::Display for ClusterVersion {
         self.0.fmt(f)
     }
 }
+
+/// The cluster version is below [`ClusterVersion::OLDEST`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the upgrade from release 0.3 has not been finalized. Run release 0.4 on every node, run its `quorate \
+     cluster finalize`, and then install this release"
+)]
+pub struct NotFinalized;

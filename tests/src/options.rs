@@ -364,8 +364,6 @@ pub struct Options {
     pub strong: StrongOptions,
     /// Whether the cluster starts with the previous release, and is upgraded during the run.
     pub upgrades: bool,
-    /// The cluster version at which an upgrade starts.
-    pub upgrades_from: quorate_ring::ClusterVersion,
     /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
     /// without changing its other random choices.
     pub muted: Vec<&'static str>,

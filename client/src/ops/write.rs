@@ -242,7 +242,7 @@ impl<Kind> Write<Kind> {
     /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
     /// means that the read saw nothing. Where the last write wins, a write replaces the value whatever its
     /// context, so use [`if_match`](Self::if_match) there. In a strong bucket, a context is a condition, and
-    /// `None` requires a missing key. Nodes of release 0.3 do not check the latter.
+    /// `None` requires a missing key.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         let context = context.into();
         self.is_contradictory |= self.request.condition == Condition::IfMatch;

@@ -21,8 +21,6 @@ words! {
         StoreUnopenable = "store_unopenable",
         /// The data directory holds evidence of earlier corruption, which no operator has deleted yet.
         CorruptionFound = "corruption_found",
-        /// The upgrade is not finalized, but the previous release cannot read this node's storage engine.
-        NoRollback = "no_rollback",
         /// The node has asked to join, and no operator has staged its join.
         NotAdmitted = "not_admitted",
         /// The node was removed as dead, and the members reject it.
@@ -58,7 +56,6 @@ impl ConditionKind {
             Self::CorruptStore => "corrupt store",
             Self::StoreUnopenable => "the store cannot be opened",
             Self::CorruptionFound => "corruption was found",
-            Self::NoRollback => "cannot be rolled back",
             Self::EngineLimit => "near the size limit of the storage engine",
             Self::NotAdmitted => "waits to be staged",
             Self::Removed => "removed from the ring",

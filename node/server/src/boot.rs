@@ -2,7 +2,6 @@
 
 mod addresses;
 mod bootstrap;
-mod engine;
 mod open;
 mod record;
 mod rejoin;

@@ -8,7 +8,7 @@ pub(crate) mod support;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
-    model::versions::{Context, Coordinated, Minter, OpId, VersionWrite, coordinate},
+    model::versions::{Context, Coordinated, Minter, OpId, Retry, VersionWrite, coordinate},
     storage::{
         BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
         format::{self, Record},
@@ -323,7 +323,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         written_at_ms: 1,
         expires_at_ms: None,
         stamp: None,
-        repeated: false,
+        retry: Retry::No,
         sent_ms: None,
         now_ms: 1,
         content_type: None,

@@ -29,6 +29,7 @@ use std::{
 };
 
 use quorate_core::storage::{Write as StoreWrite, ring::directory_version_in};
+use quorate_ring::NotFinalized;
 
 use crate::{
     engine::CommitError,
@@ -37,9 +38,11 @@ use crate::{
 
 /// The newest format of data directories that this release reads and writes.
 pub const FORMAT: u32 = 5;
-/// The format at cluster version 1; each further version adds one. A new directory starts with it, because
-/// its node may be joining a cluster that can still be rolled back.
-const FIRST_FORMAT: u32 = 3;
+/// The format at cluster version 1; each further version adds one.
+const FORMAT_V1: u32 = 3;
+/// The format at the oldest supported cluster version. A new directory starts with it, because its node may
+/// be joining a cluster that can still be rolled back.
+const OLDEST_FORMAT: u32 = 4;
 
 const FORMAT_PREFIX: &str = "quorate store ";
 const REPAIRED: &str = "engine.repaired";
@@ -76,6 +79,12 @@ pub enum OpenError {
         dir.display()
 )]
     Older {
+        /// The path of the data directory.
+        dir: PathBuf,
+    },
+    /// The directory belongs to a cluster version that this release no longer supports.
+    #[error("the data in {} cannot be used, and is unchanged: {NotFinalized}", dir.display())]
+    NotFinalized {
         /// The path of the data directory.
         dir: PathBuf,
     },
@@ -195,7 +204,7 @@ impl Directory {
             _lock: lock,
         };
         if found.is_none() {
-            directory.write_format(FIRST_FORMAT).map_err(io)?;
+            directory.write_format(OLDEST_FORMAT).map_err(io)?;
         }
         directory.finish_replacing_engine().map_err(io)?;
         directory.remove_drafts().map_err(io)?;
@@ -288,7 +297,7 @@ impl Directory {
         let Some(version) = writes.iter().filter_map(directory_version_in).max() else {
             return Ok(());
         };
-        let format = FIRST_FORMAT + u32::from(version.get()) - 1;
+        let format = FORMAT_V1 + u32::from(version.get()) - 1;
         self.write_format(format).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
                 CommitError::Full
@@ -308,7 +317,6 @@ impl Directory {
         let mut file = tempfile::Builder::new()
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(&self.path)?;
-        // Release 0.3.0 knows only fjall, and refuses a file with anything after the number.
         match self.kind {
             EngineKind::Fjall => writeln!(file, "{FORMAT_PREFIX}{format}")?,
             EngineKind::RocksDb => writeln!(file, "{FORMAT_PREFIX}{format} {}", self.kind)?,
@@ -411,11 +419,12 @@ fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
         .split_once(' ')
         .unwrap_or((rest, EngineKind::Fjall.name()));
     match number.parse().ok() {
-        Some(FIRST_FORMAT..=FORMAT) => engine
+        Some(OLDEST_FORMAT..=FORMAT) => engine
             .parse()
             .map(Some)
             .map_err(|_| foreign("its FORMAT file names an unknown engine")),
         Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
+        Some(FORMAT_V1) => Err(OpenError::NotFinalized { dir }),
         Some(_) => Err(OpenError::Older { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
     }
@@ -469,9 +478,11 @@ mod tests {
     }
 
     #[test]
-    fn a_conflicting_or_missing_engine_is_refused_and_changes_nothing() {
+    fn wrong_engine_or_unfinalized_upgrade_is_rejected_and_changes_nothing() {
         let mut cases = vec![
-            ("3", Some(EngineKind::RocksDb), "uses the engine fjall"),
+            ("3", None, "`quorate cluster finalize`"),
+            ("3 rocksdb", None, "`quorate cluster finalize`"),
+            ("4", Some(EngineKind::RocksDb), "uses the engine fjall"),
             (
                 "4 rocksdb",
                 Some(EngineKind::Fjall),
@@ -524,7 +535,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Directory::open(dir.path(), DiskOptions::default()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(marker, "quorate store 3\n");
+        assert_eq!(marker, "quorate store 4\n");
     }
 
     #[test]

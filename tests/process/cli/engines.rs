@@ -1,4 +1,4 @@
-//! The choice of the storage engine. `releases.rs` tests it during an upgrade.
+//! The choice of the storage engine.
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! This build reads what releases have written. `releases/make` has made each fixture.
+//!
+//! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
 
 use std::{fs, path::Path, process::Command};
 
@@ -66,8 +68,8 @@ fn check_data(dev: &Dev) {
     assert_eq!(redis.ask("ZSCORE sorted a"), "1.5");
 }
 
-/// Starts the cluster of a fixture.
-fn start(release: &str) -> Dev {
+/// Unpacks the cluster of a fixture, and makes it ready to start.
+fn prepare(release: &str) -> Dev {
     let dev = unpack(release);
     // The fixture will outlive its certificates.
     let renew = |holder: &str| {
@@ -82,16 +84,21 @@ fn start(release: &str) -> Dev {
         renew(&format!("quorate-dev/node{number}/tls"));
         use_own_ports(&dev, &format!("node{number}/node.toml"));
     }
+    dev
+}
+
+fn start(release: &str) -> Dev {
+    let dev = prepare(release);
     dev.up().result().unwrap();
     dev.wait_until_settled();
     dev
 }
 
 #[test]
-fn a_cluster_of_0_3_0_starts_with_its_data_its_tokens_and_its_contexts() {
-    let dev = start("0.3.0");
+fn cluster_of_0_3_0_finalized_by_0_4_0_keeps_its_data_tokens_and_contexts() {
+    let dev = start("0.3.0-finalized");
     check_cluster(&dev);
-    finalize(&dev, 1, "");
+    finalize(&dev, "");
     check_token(&dev);
 }
 
@@ -132,8 +139,8 @@ fn check_token(dev: &Dev) {
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
 }
 
-/// Checks that the directories keep the format of cluster version `from` until the upgrade is finalized.
-fn finalize(dev: &Dev, from: u8, engine_suffix: &str) {
+/// Checks that the directories keep the format of the previous release until the upgrade is finalized.
+fn finalize(dev: &Dev, engine_suffix: &str) {
     let check = |upgrade: &str, version: u8| {
         let format = format!("quorate store {}{engine_suffix}\n", version + 2);
         wait_until("the status shows the state of the upgrade", || {
@@ -145,44 +152,21 @@ fn finalize(dev: &Dev, from: u8, engine_suffix: &str) {
             assert_eq!(found.unwrap(), format);
         }
     };
-    check("ready", from);
+    check("ready", 2);
     dev.ok(&words("cluster finalize --yes"));
     check("finalized", 3);
 }
 
 #[test]
-#[cfg(feature = "rocksdb")]
-fn new_directories_get_rocksdb_only_after_finalizing() {
-    let dev = start("0.3.0");
-    let wipe = || {
-        dev.node("stop", 1);
-        fs::remove_dir_all(dev.path("node1/data")).unwrap();
-    };
-    let rebuild = || {
-        dev.node("start", 1);
-        dev.wait_until_settled();
-        dev.engine(1)
-    };
-    wipe();
-    dev.set(1, "engine", Some("rocksdb"));
+fn unfinalized_data_directory_is_rejected_unchanged() {
+    let dev = prepare("0.3.0");
     super::engines::check_refused(&dev, "quorate cluster finalize");
-    dev.set(1, "engine", None);
-    assert_eq!(rebuild(), "fjall");
 
-    // A replaced founder does not even know that it was a member.
-    wipe();
-    fs::remove_file(dev.path("node1/node.joined")).unwrap();
-    assert_eq!(rebuild(), "fjall");
-    dev.ok(&words("dev add"));
-    dev.insist(&words("ring stage join n5"));
-    assert_eq!(dev.engine(NODES + 1), "fjall");
-
-    dev.insist(&words("cluster finalize --yes"));
-    dev.wait_until_settled();
-    wipe();
-    assert_eq!(rebuild(), "rocksdb");
-    assert_eq!(dev.engine(2), "fjall");
-    check_data(&dev);
+    // An interrupted finalization has raised the format, but not the cluster version.
+    fs::write(dev.path("node1/data/FORMAT"), "quorate store 4\n").unwrap();
+    let serve = words("serve --config quorate-dev/node1/node.toml");
+    let error = dev.refused(2, "invalid_argument", &serve).json.to_string();
+    assert!(error.contains("quorate cluster finalize"), "{error}");
 }
 
 #[test]
@@ -203,7 +187,7 @@ fn a_cluster_of_0_4_0_starts(engine: &str) {
     let dev = start(&format!("0.4.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
-    finalize(&dev, 2, if engine == "fjall" { "" } else { " rocksdb" });
+    finalize(&dev, if engine == "fjall" { "" } else { " rocksdb" });
 }
 
 #[test]

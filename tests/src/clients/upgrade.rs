@@ -136,7 +136,6 @@ impl World {
         if self.is_finalized() {
             return Some(output);
         }
-        let version = self.options.upgrades_from;
         let mut is_understood = true;
         let verdict = match &mut output {
             Output::Send {
@@ -144,7 +143,7 @@ impl World {
                 ..
             } => {
                 if self.upgrade.old.contains(&node) {
-                    status.supported_version = Some(version);
+                    status.supported_version = Some(ClusterVersion::OLDEST);
                 } else {
                     self.upgrade.reported.insert(node);
                 }
@@ -173,11 +172,9 @@ impl World {
                 let has_begun = is_sole || !self.upgrade.asked.is_empty();
                 writes
                     .iter()
-                    .try_for_each(|write| formats::check_write(version, write, has_begun))
+                    .try_for_each(|write| formats::check_write(write, has_begun))
             }
-            Output::Event(NodeEvent::RingChanged { .. }) => {
-                formats::check_definitions(version, machine)
-            }
+            Output::Event(NodeEvent::RingChanged { .. }) => formats::check_definitions(machine),
             Output::Reply {
                 response: Response::Maintenance(MaintenanceReply::Finalize(_)),
                 ..
@@ -258,6 +255,6 @@ impl World {
                 ));
             }
         }
-        formats::check_value(self.options.upgrades_from, message)
+        formats::check_value(message)
     }
 }

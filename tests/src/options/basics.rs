@@ -61,7 +61,6 @@ impl Options {
             data: DataOptions::default(),
             sites: super::SiteOptions::default(),
             upgrades: false,
-            upgrades_from: quorate_ring::ClusterVersion::OLDEST,
             muted: Vec::new(),
         }
     }

@@ -144,11 +144,7 @@ impl Options {
 
     /// One run in five is a rolling upgrade.
     pub(super) fn with_upgrade(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0c75);
-        self.upgrades = rng.chance(200_000);
-        if rng.chance(500_000) {
-            self.upgrades_from = quorate_ring::ClusterVersion::V2;
-        }
+        self.upgrades = Rng::new(self.seed, 0x0c75).chance(200_000);
         self
     }
 

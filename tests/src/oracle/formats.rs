@@ -1,7 +1,7 @@
 //! Until an upgrade is finalized, nodes send and store only what the previous release understands.
 //!
 //! The oracle does not consult the gates, because a forgotten gate is the bug to find. It compares with the
-//! frozen vocabulary in `formats/v*.txt` and in this file, which change only after a release.
+//! frozen vocabulary in `formats/v2.txt` and in this file, which change only after a release.
 
 mod vocabulary;
 
@@ -9,7 +9,6 @@ use quorate_core::{
     node::{META_CONFIG_KEY, Node},
     storage::{Table, Write, ring::META_VERSION_KEY},
 };
-use quorate_ring::ClusterVersion;
 
 pub(crate) use self::vocabulary::check_value;
 
@@ -17,14 +16,15 @@ pub(crate) const PROMISE: &str = "rolling upgrade";
 
 /// The keys of the node's own state, each with the magic and format version that its value begins with. A key
 /// that ends with a slash is a prefix.
-const META: [(&[u8], &[u8]); 20] = [
+const META: [(&[u8], &[u8]); 21] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),
-    (b"decree", b"QDCR\x03"),
+    (b"decree", b"QDCR\x04\0\x02"),
     (b"decree-clean", b""),
     (b"decree-pulled-by", b"QTRF\x01"),
     (b"decree-staged", b""),
     (b"decree-vote", b"QACC\x01"),
+    (b"directory-version", b"\x02"),
     (b"due-built", b""),
     (b"feed", b"QFED\x01"),
     (b"gap/", b""),
@@ -40,26 +40,15 @@ const META: [(&[u8], &[u8]); 20] = [
     (b"transfer-share", b"QSHR\x01"),
 ];
 
-/// What cluster version 2 has added to [`META`].
-const META_V2: [(&[u8], &[u8]); 2] = [
-    (b"decree", b"QDCR\x04\0\x02"),
-    (b"directory-version", b"\x02"),
-];
-
 /// Checks a write to a store. Once finalizing `has_begun`, a node may store the new version itself.
-pub(crate) fn check_write(
-    version: ClusterVersion,
-    write: &Write,
-    has_begun: bool,
-) -> Result<(), String> {
+pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> {
     let Write::Put { table, key, value } = write else {
         return Ok(());
     };
-    let added = META_V2.iter().filter(|_| version >= ClusterVersion::V2);
     let is_known = match table {
-        Table::Objects | Table::Hints => !vocabulary::is_new_record(version, value),
+        Table::Objects | Table::Hints => !vocabulary::is_new_record(value),
         Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
-        Table::Meta => META.iter().chain(added).any(|(known, format)| {
+        Table::Meta => META.iter().any(|(known, format)| {
             (key == known || (known.ends_with(b"/") && key.starts_with(known)))
                 && value.starts_with(format)
         }),
@@ -75,9 +64,6 @@ pub(crate) fn check_write(
 }
 
 /// Checks the buckets and access rules that a node has adopted.
-pub(crate) fn check_definitions(version: ClusterVersion, node: &Node) -> Result<(), String> {
-    check_value(
-        version,
-        &(node.view().buckets(), node.view().access().rules()),
-    )
+pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
+    check_value(&(node.view().buckets(), node.view().access().rules()))
 }

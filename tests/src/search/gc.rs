@@ -22,7 +22,7 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate, receive,
+    Coordinated, Minter, OpId, Retry, VersionSet, VersionWrite, coordinate, receive,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -421,7 +421,7 @@ impl GcSearch {
                 written_at_ms: 0,
                 expires_at_ms: None,
                 stamp: None,
-                repeated: false,
+                retry: Retry::No,
                 sent_ms: None,
                 now_ms: 0,
                 content_type: None,

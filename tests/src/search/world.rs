@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionSet, VersionVector,
+    Context, Coordinated, Minter, OpId, Received, Retry, Rule, Stamp, VersionSet, VersionVector,
     VersionWrite, coordinate, coordinate_under, receive, receive_under, rules,
 };
 use quorate_ring::NodeUuid;
@@ -266,7 +266,7 @@ impl ModelState {
             let [local, context] = ids.map(|id| pool.version_set(id));
             let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
             request.stamp = (stamp_ms != 0).then(|| Stamp::at_ms(stamp_ms.into()));
-            request.repeated = repeated;
+            request.retry = if repeated { Retry::Resent } else { Retry::No };
             let outcome = if setting.rules_off.is_empty() {
                 coordinate(local, &mut minter(at, node), request)
             } else {
@@ -413,7 +413,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
         written_at_ms: 0,
         expires_at_ms: None,
         stamp: None,
-        repeated: false,
+        retry: Retry::No,
         sent_ms: None,
         now_ms: 0,
         content_type: None,

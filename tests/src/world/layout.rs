@@ -203,7 +203,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
         // With a predecessor, the cluster counts as one that the previous release has founded.
         previous: run.upgrades.into(),
         version: if run.upgrades {
-            run.upgrades_from
+            ClusterVersion::OLDEST
         } else {
             ClusterVersion::NEWEST
         },

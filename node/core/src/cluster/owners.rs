@@ -8,7 +8,6 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Sites};
 use super::{Cluster, buckets::Bucket};
 use crate::{
     model::{
-        gate,
         quorum::{Quorum, SloppyFallbacks, Threshold},
         versions::mode,
     },
@@ -314,9 +313,6 @@ impl Cluster {
 
     /// Returns a bucket's number of replicas in this site, if it is more than clients assume.
     pub(crate) fn replicas_to_report(&self, bucket: BucketId) -> Option<u8> {
-        if !gate::REPLICA_COUNTS.is_open(self.version()) {
-            return None;
-        }
         let placement = self.catalogue.placement(bucket)?;
         let mut counts = self.ring.counts(placement);
         counts

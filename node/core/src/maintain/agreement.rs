@@ -210,6 +210,9 @@ impl Agreement {
             cx.out.event(Event::RingFork { epoch });
             return;
         }
+        if let Err(error) = config.check_version() {
+            return stop_serving(cx, &error);
+        }
         if let Err(error) = cx.cluster.check_readable(&config) {
             return stop_serving(cx, &error);
         }

@@ -34,7 +34,6 @@ use crate::{
         handoff::{Handoff, HandoffRecord},
     },
     model::{
-        gate::PAGE_DIGESTS,
         gc_epoch::GcEpoch,
         quorum::Nodes,
         versions::{VersionSet, VersionVector},
@@ -272,7 +271,7 @@ impl HandoffOp {
                 }
             }
         }
-        if self.hint_for.is_none() && PAGE_DIGESTS.is_open(cx.cluster.version()) {
+        if self.hint_for.is_none() {
             let page = self
                 .copies
                 .iter()
@@ -297,11 +296,7 @@ impl HandoffOp {
         let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.fate.is_none()) {
             for node in &copy.recipients {
-                let mut sent = copy.read.clone();
-                if sent.hash.is_some() {
-                    sent.record = Bytes::new();
-                }
-                pages.entry(*node).or_default().push(sent);
+                pages.entry(*node).or_default().push(copy.read.clone());
             }
         }
         for (node, records) in pages {

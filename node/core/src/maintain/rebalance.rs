@@ -37,7 +37,7 @@ use crate::{
         },
     },
     message::ring::Progress,
-    model::gate::{STALL_REPORTS, TRANSFER_STALLS},
+    model::gate::TRANSFER_STALLS,
     replica::{OpHandle, Replica},
     runtime::{context::Cx, governor::Governor, operation::Operations},
     storage::{Ticket, Unreadable, identity::Identity, ring::StoredRing},
@@ -211,7 +211,6 @@ impl Rebalancer {
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
         let pulled = self.transfers.progress(Reason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let reports_stalls = STALL_REPORTS.is_open(cluster.version());
         Progress {
             epoch: cluster.config.epoch.get(),
             uuid: replica.identity().uuid.get(),
@@ -227,11 +226,8 @@ impl Rebalancer {
                 .transfer_progress(Reason::RingChange, cluster.now.mono)
                 .or_else(|| self.cleanup_progress(cluster.now.mono)),
             share: governor.transfer_share,
-            obstacle: cluster.obstacle(cluster.me).filter(|_| reports_stalls),
-            unreachable_source: self
-                .transfers
-                .unreachable_source(cluster)
-                .filter(|_| reports_stalls),
+            obstacle: cluster.obstacle(cluster.me),
+            unreachable_source: self.transfers.unreachable_source(cluster),
             stall: self
                 .transfers
                 .stall(Reason::RingChange, cluster.now.mono)

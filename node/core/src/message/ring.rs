@@ -39,10 +39,10 @@ pub struct Progress {
     pub job: Option<JobProgress>,
     /// The latest transfer share that the node knows.
     pub share: TransferShare,
-    /// A health condition of the node that can stall a ring change. Needs the gate `STALL_REPORTS`.
+    /// A health condition of the node that can stall a ring change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<ConditionKind>,
-    /// The unreachable source of an unfinished transfer. Needs the gate `STALL_REPORTS`.
+    /// The unreachable source of an unfinished transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_source: Option<NodeId>,
     /// Why the transfers make no progress. Needs the gate `TRANSFER_STALLS`.

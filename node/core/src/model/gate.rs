@@ -14,13 +14,6 @@ pub struct Gate {
 }
 
 impl Gate {
-    const fn v2(feature: &'static str) -> Self {
-        Self {
-            since: ClusterVersion::V2,
-            feature,
-        }
-    }
-
     const fn v3(feature: &'static str) -> Self {
         Self {
             since: ClusterVersion::V3,
@@ -52,35 +45,8 @@ impl Gate {
     }
 }
 
-/// The fields of a progress report that say why a ring change is stalled.
-pub const STALL_REPORTS: Gate = Gate::v2("reporting why a ring change is stalled");
-
 /// The field of a progress report that says what its transfers are waiting for.
 pub const TRANSFER_STALLS: Gate = Gate::v3("reporting why a transfer is stalled");
-
-/// The request that restores a key from a backup.
-pub const RESTORE: Gate = Gate::v2("restoring a backup");
-
-/// The guard in a forwarded write, and a load's confirmation that outlasts a change of its owner.
-pub const LOAD_TICKETS: Gate = Gate::v2("checking the ticket of a bulk load on all nodes");
-
-/// The basis of a forwarded write.
-pub const WRITE_BASIS: Gate = Gate::v2("preserving a renewal during an update");
-
-/// The number of replicas in the response to a read.
-pub const REPLICA_COUNTS: Gate = Gate::v2("reporting the number of replicas to clients");
-
-/// A data directory with the storage engine `rocksdb`.
-pub const ROCKSDB: Gate = Gate::v2("the RocksDB storage engine");
-
-/// The range read by which a cleanup finds out which records the owners already have.
-pub const PAGE_DIGESTS: Gate = Gate::v2("comparing digests of pages");
-
-/// The delta of a document that has only the changed fields.
-pub const FIELD_DELTAS: Gate = Gate::v2("replicating only the changed fields of a document");
-
-/// Pages of writes, and the call that finds their new keys.
-pub const WRITE_PAGES: Gate = Gate::v2("writing a page of keys");
 
 /// The gaps in a page of a transfer, and the call that accepts their loss.
 pub const GAP_REPORTS: Gate = Gate::v3("accepting a loss through another node");

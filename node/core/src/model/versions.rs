@@ -27,6 +27,7 @@ mod digest;
 mod dot;
 mod mint;
 pub mod mode;
+mod retry;
 pub mod rules;
 mod stamp;
 #[cfg(test)]
@@ -47,6 +48,7 @@ pub use mint::{
     coordinate, coordinate_under, receive, receive_under,
 };
 pub use mode::{counter, strong};
+pub use retry::Retry;
 pub use rules::Rule;
 pub use stamp::Stamp;
 pub use version_set::{

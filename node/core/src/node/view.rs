@@ -285,12 +285,6 @@ impl<'a> View<'a> {
         cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
     }
 
-    /// True if the cluster has so many members that a message from each to each would be a burden.
-    #[must_use]
-    pub fn is_large(self) -> bool {
-        self.shared.cluster.is_large()
-    }
-
     /// True if this node keeps in touch with a peer, also without any requests.
     #[must_use]
     pub fn is_neighbour(self, node: NodeId) -> bool {

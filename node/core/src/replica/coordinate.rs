@@ -16,7 +16,6 @@ use super::{
     size::check_record_size,
 };
 use crate::{
-    model::gate::FIELD_DELTAS,
     model::versions::{
         Admission, Coordinated, OpId, ReceiveError, Received, VersionSet, VersionWrite,
         counter::{Answer, Counting},
@@ -90,7 +89,6 @@ impl Replica {
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
         // A delta would lack the operation ids of all but the first value of a restore.
         let has_one_op = !matches!(intent.effect, Effect::Restore(_));
-        let omits_fields = FIELD_DELTAS.is_open(intent.cluster_version);
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
@@ -103,9 +101,7 @@ impl Replica {
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
                 let delta = before.filter(|_| has_one_op).map(|before| {
                     let mut delta = version_set.since(before, &named);
-                    if omits_fields {
-                        delta.outline.omit_unchanged_fields(before);
-                    }
+                    delta.outline.omit_unchanged_fields(before);
                     delta
                 });
                 let count = counted_at_ms

@@ -100,7 +100,7 @@ impl Counters {
                 actor,
                 increment,
                 at_ms,
-                write.repeated,
+                write.retry.is_resent(),
                 self.listed,
                 |dot| self.increment_outcome(dot),
             )?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_ring::{ClusterVersion, NodeId, NodeUuid};
+use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::IndexInfo;
 use smallvec::SmallVec;
 
@@ -168,8 +168,6 @@ pub(crate) struct Intent {
     pub(crate) admission: Admission,
     /// As [`Merge::is_known_absent`].
     pub(crate) is_known_absent: bool,
-    /// Decides which format the delta may have.
-    pub(crate) cluster_version: ClusterVersion,
 }
 
 impl Intent {

@@ -154,7 +154,10 @@ pub(crate) fn begin(
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Restore(write) => client_write(write, Arrival::Restore),
-        Request::Page(request) => page::begin(cx, operations, origin, principal, request),
+        Request::Page(request) => {
+            page::begin(cx, operations, origin, principal, request);
+            Ok(())
+        }
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
             let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {

@@ -17,7 +17,7 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorBody, PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, Update, WriteRequest,
+    PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, Update, WriteRequest,
 };
 
 use self::lookup::Lookup;
@@ -30,7 +30,6 @@ use crate::{
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord},
     },
     model::{
-        gate,
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, Threshold},
         versions::{Dot, VersionSet, counter::Answer},
@@ -165,15 +164,14 @@ struct PageOp {
     deadline: Instant,
 }
 
-/// Starts a page. Fails only if the cluster version is too low.
+/// Starts a page.
 pub(super) fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
     principal: &Principal,
     request: PageRequest,
-) -> Result<(), ErrorBody> {
-    gate::WRITE_PAGES.require(cx.cluster.version())?;
+) {
     let count = request.writes.len();
     let mut entries = Vec::with_capacity(count);
     for (position, write) in request.writes.into_iter().enumerate() {
@@ -198,7 +196,7 @@ pub(super) fn begin(
                 replicas: Vec::new(),
             }),
         );
-        return Ok(());
+        return;
     };
     let mut op = PageOp {
         handle,
@@ -221,7 +219,6 @@ pub(super) fn begin(
         op.lookups.ask(cx, *node, FindAbsent { keys });
     }
     operations.register(handle, op);
-    Ok(())
 }
 
 /// Ends all pages, because this node's records are quarantined.

@@ -320,13 +320,8 @@ fn a_write_on_a_damaged_record_goes_to_another_replica() {
 
 #[test]
 fn a_read_reports_only_an_unusual_number_of_replicas() {
-    for (n, is_finalized, reported) in [(3, true, None), (5, false, None), (5, true, Some(5))] {
+    for (n, reported) in [(3, None), (5, Some(5))] {
         let mut fixture = Fixture::new(3);
-        if !is_finalized {
-            let mut config = fixture.config();
-            config.version = quorate_ring::ClusterVersion::V1;
-            fixture.node.shared.cluster.config = config.into();
-        }
         let options = BucketOptions {
             n: Some(n),
             ..BucketOptions::default()

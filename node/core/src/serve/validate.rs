@@ -22,7 +22,6 @@ use crate::{
     },
     message::Principal,
     model::{
-        gate,
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
@@ -120,7 +119,7 @@ pub(crate) fn validate(
         .catalogue
         .check_writable(&request.bucket, &bucket)?
     {
-        require_ticket(cx, request, arrival)?;
+        require_ticket(request, arrival)?;
         if bucket.info.site_count() > 1 {
             // Every site serves the loaded contents from the swap on.
             request.sites = Some(Sites::All);
@@ -128,8 +127,7 @@ pub(crate) fn validate(
     }
     let guard = request.guard;
     cx.cluster.catalogue.check_guard(&bucket, guard)?;
-    request.guard = guard.filter(|_| gate::LOAD_TICKETS.is_open(cx.cluster.version()));
-    resolve_basis(cx, &bucket, request);
+    resolve_basis(&bucket, request);
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -192,16 +190,14 @@ pub(crate) fn validate(
     }
     match parts.bucket.rules().protocol {
         Protocol::Eventual(effect_of) => {
-            let effect_of = restore::effect_for_old_cli(cx, &parts, request).unwrap_or(effect_of);
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
         Protocol::Consensus => validate_strong(parts, request, arrival).map(ValidWrite::Strong),
     }
 }
 
-/// Turns the basis of a write into a condition where it implies one, and removes it if older nodes would
-/// reject it.
-fn resolve_basis(cx: &Cx<'_>, bucket: &Bucket, request: &mut WriteRequest) {
+/// Turns the basis of a write into a condition where it implies one.
+fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
     if request.basis == Some(WriteBasis::MissingKey)
         && matches!(bucket.rules().protocol, Protocol::Consensus)
         && request.condition == Condition::None
@@ -210,17 +206,13 @@ fn resolve_basis(cx: &Cx<'_>, bucket: &Bucket, request: &mut WriteRequest) {
     {
         request.condition = Condition::IfAbsent;
     }
-    if !gate::WRITE_BASIS.is_open(cx.cluster.version()) {
-        request.basis = None;
-    }
 }
 
 /// Rejects a client's write to the contents of an open load if it has no ticket.
-fn require_ticket(cx: &Cx<'_>, request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorBody> {
-    // A node that has yet to learn the cluster version removes the ticket when it forwards a write.
+fn require_ticket(request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorBody> {
+    // A 0.4 node that has yet to learn the cluster version removes the ticket when it forwards a write.
     if matches!(arrival, Arrival::Forwarded { .. })
         || matches!(request.guard, Some(WriteGuard::LoadTicket(_)))
-        || !gate::LOAD_TICKETS.is_open(cx.cluster.version())
     {
         return Ok(());
     }

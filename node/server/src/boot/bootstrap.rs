@@ -14,7 +14,7 @@ use quorate_core::{
     storage::{Table, Write, ring::store_directory_version},
 };
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
-use quorate_store::{DiskEngine, Engine as _, Persist};
+use quorate_store::{DiskEngine, Engine as _, OpenError, Persist};
 
 use super::record::MembershipFile;
 use crate::{
@@ -78,8 +78,22 @@ pub(super) fn bind_site(
     }
 }
 
+/// Rejects a data directory whose finalization was interrupted after its FORMAT file had been raised.
+pub(super) fn check_stored_version(
+    config: &NodeConfig,
+    engine: &DiskEngine,
+) -> Result<(), ServeError> {
+    let stored = read_meta(config, engine, META_CONFIG_KEY)?;
+    let stored = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
+    if stored.is_some_and(|stored| stored.check_version().is_err()) {
+        let dir = config.data_dir.clone();
+        return Err(OpenError::NotFinalized { dir }.into());
+    }
+    Ok(())
+}
+
 /// Finds the cluster's name and founding ring. If they come from another member, they are made durable
-/// at once. `welcome` is the result of [`join_unless_founding`], if that has been called.
+/// at once. `welcome` is a member's response, if the node has one already.
 pub(super) fn discover_cluster(
     config: &NodeConfig,
     engine: &mut DiskEngine,
@@ -122,7 +136,7 @@ pub(super) fn discover_cluster(
 }
 
 /// Gets the ring from a member, for a node that has none on disk. Returns `None` if the node is a founder.
-pub(super) fn join_unless_founding(
+fn join_unless_founding(
     config: &NodeConfig,
     joiner: &Joiner,
     record: &MembershipFile,
@@ -200,6 +214,9 @@ pub(super) fn adopt_welcome(
     let founding = Ring::from_bytes(&welcome.ring).map_err(|error| strange(&error))?;
     let cluster_config =
         ClusterConfig::from_bytes(&welcome.config).map_err(|error| strange(&error))?;
+    cluster_config
+        .check_version()
+        .map_err(|error| ServeError::config(&format!("this node has not joined: {error}")))?;
     let bootstrap = Bootstrap {
         founding,
         cluster_name: welcome.cluster_name,

@@ -18,12 +18,11 @@ use quorate_core::{
     },
 };
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
-use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, Opened, Persist};
+use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, EngineKind, Opened, Persist};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     bootstrap::{self, read_meta},
-    engine,
     record::MembershipFile,
     rejoin, store,
 };
@@ -63,6 +62,19 @@ pub(super) struct Booted {
     pub(super) record: MembershipFile,
 }
 
+/// Returns the engine of the data directory. A new directory gets RocksDB by default, if this binary has it.
+/// The store itself rejects an engine that is missing, or that conflicts with the setting.
+fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
+    let setting = config.engine.map(|setting| setting.0);
+    Ok(
+        match EngineKind::of_directory(&config.data_dir)?.or(setting) {
+            Some(kind) => kind,
+            None if EngineKind::RocksDb.is_built() => EngineKind::RocksDb,
+            None => EngineKind::Fjall,
+        },
+    )
+}
+
 /// Builds the node from its configuration and data directory, without starting its network tasks.
 ///
 /// Calls `store_opened` as soon as the store is open. Until then a panic means damaged files, and the store
@@ -92,15 +104,15 @@ pub(super) fn boot(
         cut: Cut::from_config(config),
     };
     let mut record = MembershipFile::read(config, cluster);
-    let (kind, welcome) = engine::choose(config, &joiner, &record)?;
+    let kind = choose_engine(config)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, response) =
+    let (mut engine, opened, welcome) =
         store::open(config, &joiner, &mut record, store_options, before_wait)?;
-    let welcome = welcome.or(response);
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
+    bootstrap::check_stored_version(config, &engine)?;
     rejoin::refuse_clone(&config.data_dir)?;
     rejoin::settle_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let site = bootstrap::bind_site(config, &engine, &me.site)?;

@@ -144,6 +144,7 @@ fn check_welcome(welcome: &Welcome, me: NodeId, claim: &Claim) -> Result<(), Str
     let config = Ring::from_bytes(&welcome.ring)
         .and_then(|_| ClusterConfig::from_bytes(&welcome.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
+    config.check_version().map_err(|error| error.to_string())?;
     if config.member(me).is_none() {
         return Err("its cluster does not list this node".to_owned());
     }

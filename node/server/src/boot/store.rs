@@ -77,9 +77,8 @@ fn wait_for_permission(
         let rejected = |rejection| {
             rejections.insert(rejection);
         };
-        joiner.ask_running_members(Some(&message), rejected, |from, welcome| {
-            responses.insert(from, welcome.clone());
-            None::<()>
+        joiner.ask_running_members(&message, rejected, |from, welcome| {
+            responses.insert(from, welcome);
         })?;
         let verdict = check_rebuild(joiner.me.id, &responses);
         let (config, welcome) = responses

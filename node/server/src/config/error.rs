@@ -260,7 +260,11 @@ impl ServeError {
             Self::Config(_)
             | Self::NoCluster { .. }
             | Self::Tls(_)
-            | Self::Open(OpenError::OtherEngine { .. } | OpenError::MissingEngine { .. })
+            | Self::Open(
+                OpenError::OtherEngine { .. }
+                | OpenError::MissingEngine { .. }
+                | OpenError::NotFinalized { .. },
+            )
             | Self::WrongCertificate { .. }
             | Self::KeyIsOpen { .. }
             | Self::Duplicate { .. }

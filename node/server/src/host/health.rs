@@ -9,7 +9,6 @@ use std::{
 };
 
 use quorate_client::tls::Identity;
-use quorate_core::model::gate::ROCKSDB;
 use quorate_ring::NodeId;
 use quorate_store::EngineKind;
 use quorate_wire::{ConditionKind, NodeCondition};
@@ -91,22 +90,10 @@ impl HealthMonitor {
             inner.store.reader().engine(),
             inner.disk.used,
         ));
-        let (store, config) = (inner.store.reader(), inner.node.view().config());
         let needed = disk.free_min.saturating_add(inner.disk.compaction_room);
         let lacks_space =
             inner.node.view().is_rebuilding() && inner.disk.free.is_some_and(|free| free < needed);
         all.extend(inner.disk.evidence.condition(name, lacks_space));
-        // The founding configuration has the oldest version even in a new cluster.
-        if store.engine() == EngineKind::RocksDb
-            && config.previous != 0
-            && !ROCKSDB.is_open(config.version)
-        {
-            let message = format!(
-                "{name} uses RocksDB, so it cannot be rolled back: run `quorate cluster finalize`, or \
-                 rebuild {name} with engine = \"fjall\""
-            );
-            all.push(NodeCondition::warning(ConditionKind::NoRollback, message));
-        }
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));
         all

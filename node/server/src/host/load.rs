@@ -33,20 +33,11 @@ impl Host {
             report.is_watching = is_watching;
             let message = Message::Load(Box::new(report));
             let now = self.load_time_ms() / 1_000;
-            let is_large = self.inner().node.view().is_large();
             for (peer, link, is_neighbour) in self.links_within_reach() {
-                // In a small cluster, release 0.3.0 shows a silent neighbour as missing.
-                let hears_all = is_neighbour && !is_large && !link.is_peer_upgraded();
-                if hears_all
-                    || (is_neighbour && !is_empty)
-                    || is_watching
-                    || watchers.contains(&peer)
-                {
+                if (is_neighbour && !is_empty) || is_watching || watchers.contains(&peer) {
                     link.send(Class::Data, &message, &self.metrics);
                 }
-                if !hears_all {
-                    load.record_report(now, peer, &empty);
-                }
+                load.record_report(now, peer, &empty);
             }
         }
     }

@@ -21,7 +21,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use serde::{Deserialize, Serialize};
 use tokio::{
     runtime::Builder,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +40,7 @@ use crate::{
 /// How long a joining node looks for a member that answers.
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How long a founder waits for other founders that may not have started yet.
+/// How long a node whose store cannot be opened waits for the responses of the members.
 const PROBE_MAX: Duration = Duration::from_secs(5);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
@@ -132,37 +132,39 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 }
 
 impl Joiner {
-    /// Asks all members once, and returns the first thing that `find` finds in a response. Blocks for
+    /// Asks all members once, and passes each response to `responded`. Blocks for
     /// at most [`PROBE_MAX`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
     /// each rejection.
-    pub(crate) fn ask_running_members<T>(
+    pub(crate) fn ask_running_members(
         &self,
-        unopenable: Option<&str>,
+        unopenable: &str,
         mut rejected: impl FnMut(String),
-        mut find: impl FnMut(NodeId, &Welcome) -> Option<T>,
-    ) -> Result<Option<T>, ServeError> {
+        mut responded: impl FnMut(NodeId, Welcome),
+    ) -> Result<(), ServeError> {
         let ask = async |address: &String| {
             let response = self
-                .request_join(&self.credentials, address, unopenable)
+                .request_join(&self.credentials, address, Some(unopenable))
                 .await;
             response.map_err(|error| (address.clone(), error))
         };
         let members = self.seed_addresses.iter();
         let runtime = Builder::new_current_thread().enable_all().build();
-        Ok(runtime.map_err(ServeError::Start)?.block_on(async {
-            let asked: FuturesUnordered<_> = members.map(ask).collect();
-            let mut found = asked.filter_map(|response| {
-                if let Err((address, error)) = &response
-                    && error.is_final(false)
-                {
-                    rejected(format!("{address}: {error}"));
+        runtime.map_err(ServeError::Start)?.block_on(async {
+            let mut asked: FuturesUnordered<_> = members.map(ask).collect();
+            let deadline = Instant::now() + PROBE_MAX;
+            while let Ok(Some(response)) = timeout_at(deadline, asked.next()).await {
+                match response {
+                    Ok((from, welcome)) => {
+                        responded(NodeId::of_name(&from.principal.name), welcome);
+                    }
+                    Err((address, error)) if error.is_final(false) => {
+                        rejected(format!("{address}: {error}"));
+                    }
+                    Err(_) => {}
                 }
-                std::future::ready(response.ok().and_then(|(from, welcome)| {
-                    find(NodeId::of_name(&from.principal.name), &welcome)
-                }))
-            });
-            timeout(PROBE_MAX, found.next()).await.ok()?
-        }))
+            }
+        });
+        Ok(())
     }
 
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not

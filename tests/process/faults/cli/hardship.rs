@@ -91,10 +91,7 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
     let message = refused.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("is the volume mounted?"), "{message}");
 
-    // A binary with RocksDB fails before it has chosen an engine, and so creates no directory.
-    if dev.path("node1/data").exists() {
-        fs::remove_dir_all(dev.path("node1/data")).unwrap();
-    }
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
     // A store that was set aside shows that the volume is there.
     quorate_harness::copy_dir(&dev.path("volume"), &dev.path("node1/data"));
     fs::rename(

@@ -6,15 +6,13 @@ use std::{
     sync::LazyLock,
 };
 
-use quorate_ring::ClusterVersion;
 use serde::{Serialize, Serializer, ser};
 
 /// The serialized names of the fields or variants of each type.
 type Names = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
-/// The names of each released cluster version, from version 1.
-static KNOWN: LazyLock<[Names; 2]> =
-    LazyLock::new(|| [include_str!("v1.txt"), include_str!("v2.txt")].map(parse));
+/// The names that the previous release knows.
+static KNOWN: LazyLock<Names> = LazyLock::new(|| parse(include_str!("v2.txt")));
 
 fn parse(text: &'static str) -> Names {
     let mut known = Names::new();
@@ -25,25 +23,17 @@ fn parse(text: &'static str) -> Names {
     known
 }
 
-/// Checks that serializing a value produces nothing newer than `version`.
-pub(crate) fn check_value(version: ClusterVersion, value: &impl Serialize) -> Result<(), String> {
-    let outcome = value.serialize(Walk {
-        version,
-        ..Walk::default()
-    });
+/// Checks that serializing a value produces nothing newer than the previous release.
+pub(crate) fn check_value(value: &impl Serialize) -> Result<(), String> {
+    let outcome = value.serialize(Walk::default());
     outcome.map_err(|new| format!("uses {new} before finalizing"))
 }
 
-/// True if the bytes begin like a record of a later format than `version` has.
-pub(super) fn is_new_record(version: ClusterVersion, bytes: &[u8]) -> bool {
-    // Version 2 has added mode 5, which occurs only in deltas (flag 8).
-    let new_mode = if version == ClusterVersion::V1 {
-        0x50
-    } else {
-        0x60
-    };
+/// True if the bytes begin like a record of a later format than the previous release has.
+pub(super) fn is_new_record(bytes: &[u8]) -> bool {
+    // The highest mode is 5, which occurs only in deltas (flag 8).
     matches!(bytes, [b'Q', 3, ..])
-        || matches!(bytes, [b'Q', 2, flags, ..] if flags & 0x70 >= new_mode && flags & 8 != 0)
+        || matches!(bytes, [b'Q', 2, flags, ..] if flags & 0x70 >= 0x60 && flags & 8 != 0)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +49,6 @@ impl ser::Error for New {
 /// A serializer that writes nothing, and knows where it is.
 #[derive(Clone, Copy, Default)]
 struct Walk {
-    version: ClusterVersion,
     owner: &'static str,
     variant: Option<&'static str>,
     field: &'static str,
@@ -67,7 +56,7 @@ struct Walk {
 
 impl Walk {
     fn knows(self, word: &str) -> bool {
-        KNOWN[usize::from(self.version.get()) - 1]
+        KNOWN
             .get(self.owner)
             .is_some_and(|words| words.contains(word))
     }
@@ -124,7 +113,7 @@ impl Serializer for Walk {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<(), New> {
-        if self.field.starts_with("record") && is_new_record(self.version, bytes) {
+        if self.field.starts_with("record") && is_new_record(bytes) {
             return Err(New(format!("a new record format in {}", self.owner)));
         }
         Ok(())
@@ -183,7 +172,6 @@ impl Serializer for Walk {
 
     fn serialize_struct(self, owner: &'static str, _: usize) -> Result<Self, New> {
         Ok(Self {
-            version: self.version,
             owner,
             ..Self::default()
         })

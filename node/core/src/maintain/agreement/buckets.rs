@@ -23,7 +23,6 @@ use super::{
 use crate::{
     cluster::buckets::Catalogue,
     maintain::reports::VotersUp,
-    model::gate,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
@@ -145,9 +144,7 @@ fn plan_bucket_change(
         BucketChange::DropIndex(index) => next.drop_index(name, index)?,
         BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
     };
-    if matches!(change, BucketChange::Load(LoadChange::Begin { .. }))
-        && gate::LOAD_TICKETS.is_open(cx.cluster.version())
-    {
+    if matches!(change, BucketChange::Load(LoadChange::Begin { .. })) {
         next.keep_pending_stop(name, &cx.cluster.catalogue);
     }
     majority?;

@@ -6,7 +6,7 @@
 )]
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
 use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};
 
 mod digests;
@@ -158,32 +158,6 @@ fn an_owner_stores_a_page_in_one_write() {
     assert!(confirmed(&mut fixture).is_empty());
     fixture.release_one();
     assert_eq!(confirmed(&mut fixture), [true; 200]);
-}
-
-#[test]
-fn before_finalizing_a_cleanup_pipelines_hashes_and_sends_only_the_values_that_an_owner_lacks() {
-    let (mut fixture, _, keys) = holder();
-    let mut config = fixture.config();
-    config.version = ClusterVersion::V1;
-    fixture.node.shared.cluster.config = config.clone().into();
-    for key in &keys {
-        fixture.plant(key, fixture.record(key, &"v".repeat(3_000)));
-    }
-    fixture.adopt(&settled(&config, &[1, 2, 3, 4]));
-    let pages = take_pages(&mut fixture);
-    assert_eq!(pages.len(), 9);
-    for (owner, (id, records)) in pages {
-        assert!(records.iter().all(|sent| sent.record.is_empty()));
-        let mut verdicts = vec![Verdict::Durable; records.len()];
-        verdicts[0] = Verdict::Failed(String::new());
-        answer(&mut fixture, owner, id, verdicts);
-    }
-    assert_eq!(fixture.table(Table::Objects).len(), 3);
-    for (owner, (id, records)) in take_pages(&mut fixture) {
-        assert!(records.len() == 1 && records[0].record.len() > 3_000);
-        answer(&mut fixture, owner, id, vec![Verdict::Durable]);
-    }
-    assert_eq!(fixture.table(Table::Objects), []);
 }
 
 #[test]

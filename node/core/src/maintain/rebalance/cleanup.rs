@@ -21,9 +21,9 @@ use crate::{
         notice::{HandoffEnd, HandoffOutcome},
         outbox::{Continuation, Purpose},
     },
-    maintain::handoff::{HandoffOp, PAGE_BYTES, record_hash, window::Window},
+    maintain::handoff::{HandoffOp, PAGE_BYTES, window::Window},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-    model::{gate::PAGE_DIGESTS, key::successor},
+    model::key::successor,
     replica::{Location, OpHandle, absence::Watch},
     runtime::{
         context::Cx,
@@ -43,9 +43,6 @@ use crate::{
 
 /// Maximum number of index entries that are deleted at once.
 const ENTRIES_MAX: usize = 64;
-/// Until [`PAGE_DIGESTS`] opens, a record of this size is first sent as its hash, which costs the owners a
-/// read.
-const HASHED_BYTES_MIN: usize = 512;
 /// Reading this many records costs as much as moving one.
 const READS_PER_MOVE: usize = 4;
 /// The pause between two passes.
@@ -236,7 +233,6 @@ impl Cleanup {
             };
             cx.replica.watches.on_watch_scanned(watch, &covered, &page);
         }
-        let sends_hashes = !PAGE_DIGESTS.is_open(cx.cluster.version());
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
             let Some(key) = RecordKey::parse(&store_key) else {
@@ -252,12 +248,10 @@ impl Cleanup {
                     .get_or_insert_with(|| Meter::new(now, 0, reached));
                 meter.advance(now, record.len() as u64, reached);
                 let gc_epoch = scan.gc_epochs.of(slot_of(key.token));
-                let hash = (sends_hashes && record.len() >= HASHED_BYTES_MIN)
-                    .then(|| record_hash(cx.cluster, &key, &record));
                 self.backlog.push_back(HandoffRecord {
                     key,
                     record,
-                    hash,
+                    hash: None,
                     gc_epoch,
                 });
                 self.must_repeat = true;
@@ -281,8 +275,8 @@ impl Cleanup {
         }
     }
 
-    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page,
-    /// and one whose hash an owner did not know is sent whole. The next pass finds all others that stay.
+    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page.
+    /// The next pass finds all others that stay.
     pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffEnd) {
         let Some(page) = self.pages.remove(&handle) else {
             return;
@@ -290,11 +284,9 @@ impl Cleanup {
         self.window.record_page(&end.outcomes);
         self.pause_until(end.next_page);
         let can_shrink = page.len() > 1;
-        for (mut record, outcome) in page.into_iter().zip(&end.outcomes) {
+        for (record, outcome) in page.into_iter().zip(&end.outcomes) {
             let is_overloaded = matches!(outcome, HandoffOutcome::Overloaded(..));
-            let needs_value =
-                matches!(outcome, HandoffOutcome::Failed(..)) && record.hash.take().is_some();
-            if needs_value || (is_overloaded && can_shrink) {
+            if is_overloaded && can_shrink {
                 self.backlog.push_back(record);
             } else if is_overloaded {
                 self.pause_until(now + OVERLOAD_BACKOFF);

@@ -13,6 +13,7 @@ use quorate_wire::ContentType;
 use super::{
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
+    retry::Retry,
     rules::{self, Rule},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
@@ -171,9 +172,8 @@ pub struct VersionWrite {
     /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
     /// it above the versions that the write replaces.
     pub stamp: Option<Stamp>,
-    /// True if another attempt is likely. The write then keeps its timestamp, and a counter has it among its
-    /// duplicates.
-    pub repeated: bool,
+    /// Decides whether the write keeps its timestamp, and whether a counter has it among its duplicates.
+    pub retry: Retry,
     /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
     pub now_ms: u64,
 }

@@ -30,7 +30,7 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, bucket_error,
+    BucketRules, Compaction, Effect, FirstRead, Protocol, Retries, TtlStart, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{

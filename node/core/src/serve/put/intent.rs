@@ -6,7 +6,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Admission, Stamp, VersionSet, VersionWrite,
+            Admission, Retry, Stamp, VersionSet, VersionWrite,
             mode::{FirstRead, Retries},
         },
     },
@@ -69,10 +69,10 @@ impl EventualWrite {
             sent_ms: self.timing.retry.is_possible().then_some(sent_ms),
             expires_at_ms: self.timing.expires_at_ms,
             stamp,
-            repeated: match rules.retries {
-                Retries::Subtracted => self.timing.retry.is_resent(),
-                Retries::Merged if is_as_new => false,
-                Retries::Merged | Retries::Excluded => self.timing.retry.keeps_stamp(),
+            retry: if is_as_new && rules.retries == Retries::Merged {
+                self.timing.retry.min(Retry::Possible)
+            } else {
+                self.timing.retry
             },
             now_ms,
         };
@@ -82,7 +82,6 @@ impl EventualWrite {
             effect: self.effect.clone(),
             base,
             gc_epoch,
-            cluster_version: cx.cluster.version(),
             admission: Admission {
                 precondition: self.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,

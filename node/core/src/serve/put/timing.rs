@@ -16,7 +16,7 @@ use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, WriteRequest};
 use crate::{
     cluster::buckets::Bucket,
     model::versions::{
-        RECENT_WINDOW_MS,
+        RECENT_WINDOW_MS, Retry,
         mode::{Retries, TtlStart},
     },
     runtime::context::Cx,
@@ -42,35 +42,6 @@ pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
         return None;
     };
     (date_ms != 0 && date_ms.abs_diff(time_ms) <= DATE_SPAN_MS).then_some(date_ms)
-}
-
-/// What is known about other attempts of a write. Each level calls for the precautions of the lower ones too.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Retry {
-    #[default]
-    No,
-    /// The caller chose the operation id, and may have used it before.
-    Possible,
-    /// Another attempt with the same date may exist, for example because this one was delayed.
-    SameDate,
-    /// A client or a forwarding node has sent the write before, and does not know the outcome.
-    Resent,
-}
-
-impl Retry {
-    /// Whether the write may have been applied already.
-    pub(crate) fn is_possible(self) -> bool {
-        self >= Self::Possible
-    }
-
-    /// Whether the write must not get a higher timestamp than another attempt with its date.
-    pub(crate) fn keeps_stamp(self) -> bool {
-        self >= Self::SameDate
-    }
-
-    pub(crate) fn is_resent(self) -> bool {
-        self == Self::Resent
-    }
 }
 
 /// The times of a write, in unix milliseconds, and whether it is a retry.

@@ -1,6 +1,5 @@
 //! Documents: the read before a patch, and what the answers carry.
 
-use quorate_ring::ClusterVersion;
 use quorate_wire::Update;
 
 use super::*;
@@ -63,58 +62,37 @@ fn the_answer_to_a_patch_has_the_document_its_conflicts_and_the_number_of_new_fi
 }
 
 #[test]
-fn no_flags_raise_the_limits_except_for_the_restore_of_0_3_0_before_finalizing() {
+fn backdated_blind_put_has_the_usual_field_limit() {
     let fields: Vec<_> = (0..1_025).map(|n| format!(r#""{n}":0"#)).collect();
-    for (version, issued_ms, is_accepted) in [
-        (ClusterVersion::V1, 1, true),
-        (ClusterVersion::V1, 0, false),
-        (ClusterVersion::V2, 1, false),
-    ] {
-        let mut fixture = with_bucket("document");
-        let mut config = fixture.config();
-        config.version = version;
-        fixture.node.shared.cluster.config = config.into();
-        let put = write(&mut fixture, "", |write| {
-            write.update = Update::Set;
-            write.value = Some(format!("{{{}}}", fields.join(",")).into());
-            write.blind = true;
-            write.retry = true;
-            write.issued_ms = issued_ms;
-        });
-        agree_on_gets(&mut fixture);
-        assert_eq!(
-            matches!(fixture.reply(put), Some(Response::Written(_))),
-            is_accepted
-        );
+    let mut fixture = with_bucket("document");
+    let put = write(&mut fixture, "", |write| {
+        write.update = Update::Set;
+        write.value = Some(format!("{{{}}}", fields.join(",")).into());
+        write.blind = true;
+        write.retry = true;
+        write.issued_ms = 1;
+    });
+    assert!(matches!(fixture.reply(put), Some(Response::Error(_))));
+}
 
-        // The CLI relies on these codes to find out whether it can restore.
-        let restore = fixture.ask(Request::Restore(WriteRequest {
-            key: "probe".into(),
-            value: Some("".into()),
-            restore: Some(Box::default()),
-            ..WriteRequest::default()
-        }));
-        let code = if version == ClusterVersion::V1 {
-            "invalid_argument"
-        } else {
-            "unknown_bucket"
-        };
-        assert_eq!(fixture.code(restore), code);
-    }
+/// The CLI relies on this code to find out whether it may restore.
+#[test]
+fn restore_without_a_bucket_fails_with_unknown_bucket() {
+    let mut fixture = with_bucket("document");
+    let restore = fixture.ask(Request::Restore(WriteRequest {
+        key: "probe".into(),
+        value: Some("".into()),
+        restore: Some(Box::default()),
+        ..WriteRequest::default()
+    }));
+    assert_eq!(fixture.code(restore), "unknown_bucket");
 }
 
 #[test]
-fn a_patch_sends_only_its_fields_once_the_upgrade_is_finalized() {
+fn a_patch_sends_only_its_fields() {
     let fields: Vec<_> = (0..500).map(|n| format!(r#""field{n}":0"#)).collect();
-    for (version, ttl_ms, expected) in [
-        (ClusterVersion::V1, None, 5_000..10_000),
-        (ClusterVersion::V2, None, 1..250),
-        (ClusterVersion::V2, Some(60_000), 1..250),
-    ] {
+    for ttl_ms in [None, Some(60_000)] {
         let mut fixture = with_bucket("document");
-        let mut config = fixture.config();
-        config.version = version;
-        fixture.node.shared.cluster.config = config.into();
         write(&mut fixture, "", |write| {
             write.value = Some(format!("{{{}}}", fields.join(",")).into());
         });
@@ -133,7 +111,7 @@ fn a_patch_sends_only_its_fields_once_the_upgrade_is_finalized() {
         });
         assert_eq!(sizes.len(), 2);
         assert!(
-            sizes.iter().all(|(_, size)| expected.contains(size)),
+            sizes.iter().all(|(_, size)| (1..250).contains(size)),
             "{sizes:?}"
         );
     }

@@ -2,21 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, Mode, Update, WriteRequest, frame::VALUE_BYTES_MAX,
-};
+use quorate_wire::{Condition, ErrorBody, Update, WriteRequest, frame::VALUE_BYTES_MAX};
 
 use super::{Arrival, CommonParts, ValidWrite, invalid, validate_eventual, validate_strong};
 use crate::{
-    model::{
-        gate::RESTORE,
-        versions::{
-            mode::{
-                Effect, EffectOf, document,
-                restore::{Restoration, SKEW_MAX_MS},
-            },
-            strong::apply,
-        },
+    model::versions::{
+        mode::{Effect, restore::Restoration},
+        strong::apply,
     },
     runtime::context::Cx,
 };
@@ -36,12 +28,6 @@ pub(super) fn check_request(
         }
         (Arrival::Put | Arrival::Delete, None) | (Arrival::Forwarded { .. }, _) => return Ok(()),
     }
-    if cx.cluster.config.previous == 0 {
-        let message = "this node has not learned the cluster version yet; nothing was applied. Start \
-             the other members, and try again";
-        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
-    }
-    RESTORE.require(cx.cluster.version())?;
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
     if request.guard.is_none() {
         return Err(invalid("a restore needs a guard with the id of its bucket"));
@@ -70,7 +56,13 @@ pub(super) fn validate(
 ) -> Result<ValidWrite, ErrorBody> {
     let issued_ms = parts.timing.issued_ms;
     let restore = request.restore.as_ref().expect("the request is a restore");
-    let restoration = Restoration::new(&parts.bucket.info, request, restore, issued_ms)?;
+    let restoration = Restoration::new(
+        &parts.bucket.info,
+        request,
+        restore,
+        issued_ms,
+        parts.timing.retry,
+    )?;
     if parts.bucket.rules().uses_consensus() {
         let mut write = validate_strong(parts, request, arrival)?;
         write.command.value_bytes_max = VALUE_BYTES_MAX;
@@ -84,21 +76,4 @@ pub(super) fn validate(
     let mut write = validate_eventual(parts, request, |_, _| Ok(effect))?;
     write.op = restoration.op(write.request_hash, request.expires_at_ms, issued_ms);
     Ok(ValidWrite::Eventual(write))
-}
-
-/// Recognizes the backdated puts with which the CLI of 0.3.0 restores documents. They have higher limits
-/// only while the cluster version does not allow restore requests.
-pub(super) fn effect_for_old_cli(
-    cx: &Cx<'_>,
-    parts: &CommonParts,
-    request: &WriteRequest,
-) -> Option<EffectOf> {
-    let is_old_restore = parts.bucket.info.mode == Mode::Document
-        && request.blind
-        && parts.timing.issued_ms < cx.guessed_time_ms().saturating_sub(SKEW_MAX_MS / 2);
-    is_old_restore.then_some(if RESTORE.is_open(cx.cluster.version()) {
-        document::effect_with_advice_to_upgrade
-    } else {
-        document::effect_of_old_restore
-    })
 }

@@ -619,8 +619,8 @@ async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
     Ok(keys.next().await.transpose()?.is_some())
 }
 
-/// Fails if the user's role or the cluster version rules out restore requests. A node checks both before it
-/// looks up the bucket, so a request without a bucket reveals them before anything has been changed.
+/// Fails if the user's role rules out restore requests. A node checks it before it looks up the bucket, so a
+/// request without a bucket reveals this before anything has been changed.
 async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
     let tally = BulkTally::default();
     let mut attempts = Attempts::new(&tally, retry_for);
@@ -628,12 +628,6 @@ async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(
     while let Err(error) = tools::write(probe.clone()).await
         && error.code() != ErrorCode::UnknownBucket
     {
-        if error.code() == ErrorCode::InvalidArgument {
-            return Err(Failure::usage(
-                "the cluster does not accept restore requests yet; nothing was restored. Upgrade all nodes \
-                 and run `quorate cluster finalize`, or restore with the CLI of release 0.3.0",
-            ));
-        }
         attempts.again(error.into()).await?;
     }
     Ok(())

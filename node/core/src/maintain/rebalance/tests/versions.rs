@@ -1,7 +1,7 @@
 //! The cluster version of a new cluster, and state that a node cannot read.
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, ClusterVersion};
+use quorate_ring::{ClusterConfig, ClusterVersion, NotFinalized};
 use quorate_wire::{Request, Response, upgrade::UpgradeState};
 
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     node::fixture::Fixture,
     storage::{
         Table, Write,
-        ring::{META_SCRUB_KEY, META_VERSION_KEY},
+        ring::{META_CONFIG_KEY, META_SCRUB_KEY, META_VERSION_KEY},
     },
 };
 
@@ -75,4 +75,22 @@ fn a_lone_founder_reports_no_unfinished_upgrade() {
         panic!("{:?}", fixture.reply(request));
     };
     assert_eq!(status.upgrade(), UpgradeState::Unknown);
+}
+
+#[test]
+fn unfinalized_configuration_stops_a_new_founder_but_not_a_member_that_is_ahead() {
+    let mut founder = Fixture::with(3, None);
+    let mut old = founder.config().naming(&[], String::new());
+    old.version = ClusterVersion::V1;
+    for (fixture, stops) in [(&mut founder, true), (&mut Fixture::new(3), false)] {
+        let before = fixture.read(Table::Meta, META_CONFIG_KEY);
+        let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
+        fixture.hear(2, Message::Ring { id, message });
+        let reason = NotFinalized.to_string();
+        assert_eq!(
+            fixture.events.contains(&Event::UnreadableConfig { reason }),
+            stops
+        );
+        assert_eq!(fixture.read(Table::Meta, META_CONFIG_KEY), before);
+    }
 }

@@ -39,7 +39,7 @@ use super::interface::{
     unsupported_update,
 };
 use crate::model::{
-    json::{self, FIELDS_MAX, Json, OUTGROWN_FACTOR, Object},
+    json::{self, FIELDS_MAX, Json, Object},
     versions::{
         context::Context,
         dot::{Actor, Dot, OpId},
@@ -79,38 +79,7 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
 }
 
 fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
-    effect_within(bucket, request, 1)
-}
-
-/// Returns the effect of a put by the `restore` command of 0.3.0, which needs higher limits.
-/// Delete this function together with [`RESTORE`](crate::model::gate::RESTORE).
-pub(crate) fn effect_of_old_restore(
-    bucket: &BucketInfo,
-    request: &WriteRequest,
-) -> Result<Effect, ErrorBody> {
-    effect_within(bucket, request, OUTGROWN_FACTOR)
-}
-
-/// Returns the ordinary effect of such a put, once the higher limits are gone.
-pub(crate) fn effect_with_advice_to_upgrade(
-    bucket: &BucketInfo,
-    request: &WriteRequest,
-) -> Result<Effect, ErrorBody> {
-    effect_of_request(bucket, request).map_err(|mut error| {
-        error.message += ". To restore such a document, use the CLI of release 0.4 or later";
-        error
-    })
-}
-
-/// Returns the effect of a request, with the limits on fields and bytes multiplied by `factor`.
-fn effect_within(
-    bucket: &BucketInfo,
-    request: &WriteRequest,
-    factor: u8,
-) -> Result<Effect, ErrorBody> {
     let is_unread = request.context.is_none();
-    let fields_max = FIELDS_MAX * usize::from(factor);
-    let bytes_max = bucket.value_bytes_max.saturating_mul(factor.into());
     let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
         (Update::Set, None) if is_unread && !request.blind => (EditKind::EmptyDelete, false, false),
@@ -119,7 +88,7 @@ fn effect_within(
             json::parse_within(
                 value,
                 if is_unread {
-                    fields_max
+                    FIELDS_MAX
                 } else {
                     OUTGROWN_FIELDS_MAX
                 },
@@ -148,8 +117,8 @@ fn effect_within(
         kind,
         sets_expiry,
         is_unread_removal: removes && is_unread,
-        bytes_max,
-        fields_max,
+        bytes_max: bucket.value_bytes_max,
+        fields_max: FIELDS_MAX,
     }))
 }
 

@@ -82,7 +82,7 @@ impl VersionWrite {
     /// retry is not: it could then replace a version that has superseded its first attempt.
     pub(in crate::model::versions) fn stamp_over(&self, local: &VersionSet) -> Option<Stamp> {
         let own = self.stamp?;
-        let before = if self.repeated {
+        let before = if self.retry.keeps_stamp() {
             self.context.stamp
         } else {
             local.stamp().max(self.context.stamp)

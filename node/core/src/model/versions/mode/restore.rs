@@ -30,6 +30,7 @@ use crate::model::{
         context::Context,
         dot::{Dot, OpId},
         mint::{Coordinated, Minter, VersionWrite, coordinate},
+        retry::Retry,
         stamp::Stamp,
         version_set::{Sibling, VersionSet},
     },
@@ -63,6 +64,7 @@ impl Restoration {
         request: &WriteRequest,
         restore: &Restore,
         issued_ms: u64,
+        retry: Retry,
     ) -> Result<Self, ErrorBody> {
         if !restore.siblings.is_empty() && bucket.mode != Mode::Siblings {
             let why =
@@ -87,7 +89,7 @@ impl Restoration {
             siblings: restore.siblings.clone(),
             conflicts: restore.conflicts.clone(),
             rank_ms: began_ms.saturating_sub(SKEW_MAX_MS),
-            is_resent: request.resent,
+            retry,
         })
     }
 
@@ -110,7 +112,7 @@ impl Restoration {
 
     /// True if an earlier attempt has been applied, and `local` still has exactly its values.
     pub(crate) fn is_applied(&self, local: &VersionSet, write: &VersionWrite) -> bool {
-        if !self.is_resent || local.knows(write.op).is_none() {
+        if !self.retry.is_resent() || local.knows(write.op).is_none() {
             return false;
         }
         let others = self
@@ -220,7 +222,7 @@ impl Restoration {
                     context,
                     value,
                     written_at_ms: self.rank_ms.saturating_sub(n),
-                    repeated: false,
+                    retry: Retry::No,
                     ..write.clone()
                 };
                 document::write::apply(state, minter, layer, &UNLIMITED, edit)

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::sample::{NOW_MS, coordinated, minter, op, put, write};
 use crate::model::versions::{
-    Delta, Stamp, VersionSet, receive,
+    Delta, Retry, Stamp, VersionSet, receive,
     strong::{
         Ballot, Round,
         apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
@@ -59,7 +59,7 @@ fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
     let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
         write.stamp = Some(Stamp::at_ms(at_ms));
-        write.repeated = true;
+        write.retry = Retry::Resent;
         coordinated(local, &mut a, write)
     };
     let winner = stamped(None, 1, NOW_MS);

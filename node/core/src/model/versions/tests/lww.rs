@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Context, Dot, Minter, Stamp, VersionSet, coordinate, receive};
+use crate::model::versions::{Context, Dot, Minter, Retry, Stamp, VersionSet, coordinate, receive};
 
 const REPLICAS: usize = 3;
 
@@ -152,7 +152,7 @@ fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
     let old = |repeated| {
         let mut write = sample::write(1, Some("old"));
         write.stamp = Some(Stamp::at_ms(10));
-        write.repeated = repeated;
+        write.retry = if repeated { Retry::Resent } else { Retry::No };
         write
     };
     let first = sample::coordinated(None, &mut sample::minter(1), old(false));

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps,
+    Actor, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps, Retry,
     Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
@@ -49,7 +49,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         written_at_ms: NOW_MS,
         expires_at_ms: None,
         stamp: None,
-        repeated: false,
+        retry: Retry::No,
         sent_ms: None,
         now_ms: NOW_MS,
         content_type,

@@ -12,17 +12,14 @@ use crate::{
     model::{
         quorum::Quorum,
         versions::{
-            Context,
+            Context, Retry,
             mode::document::edit::{Edit, EditKind},
             tests::sample::op,
         },
     },
     replica::OpHandle,
     runtime::context::Origin,
-    serve::{
-        put::timing::{Retry, Timing},
-        validate::EventualWrite,
-    },
+    serve::{put::timing::Timing, validate::EventualWrite},
     storage::{BucketId, RecordKey},
 };
 

@@ -232,7 +232,7 @@ fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a
         Sight::Nothing
     } else if !context.is_empty() {
         Sight::Covered(&context.vector)
-    } else if write.repeated {
+    } else if write.retry.keeps_stamp() {
         Sight::Earlier
     } else {
         Sight::All
@@ -243,7 +243,7 @@ fn sight<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> Sight<'a
 fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
     let date_ms = write.written_at_ms;
     // A retry must not undo a later renewal. A whole put restores an old document under its old date.
-    let yields = write.repeated && edit.kind != EditKind::WholePut;
+    let yields = write.retry.keeps_stamp() && edit.kind != EditKind::WholePut;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
         set_at_ms,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_wire::{Conflicts, RestoredSibling};
 
-use crate::model::versions::mode::counter::window::Counting;
+use crate::model::versions::{mode::counter::window::Counting, retry::Retry};
 
 /// What a valid restore request adds to the write of its first value.
 #[derive(Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub(crate) struct Restoration {
     pub(super) conflicts: Conflicts,
     /// The time by which the values rank against concurrent writes, in Unix milliseconds.
     pub(super) rank_ms: u64,
-    pub(super) is_resent: bool,
+    pub(super) retry: Retry,
 }
 
 /// How the mode of a bucket holds restored values.

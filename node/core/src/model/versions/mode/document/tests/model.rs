@@ -131,7 +131,9 @@ impl History {
             Some(read) => {
                 read.made.contains(one) || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
-            None => !request.write.repeated || one.1 <= date || self.reserves.contains(one),
+            None => {
+                !request.write.retry.keeps_stamp() || one.1 <= date || self.reserves.contains(one)
+            }
         };
         let is_touched = |path: &String| {
             written.contains_key(path)
@@ -151,7 +153,7 @@ impl History {
                 self.hidden.insert((reserve, date));
             }
         }
-        for path in written.keys().filter(|_| request.write.repeated) {
+        for path in written.keys().filter(|_| request.write.retry.keeps_stamp()) {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));
                 self.reserves.insert(later);

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        Admission, Context, ContextKey, Coordinated, Minter, Precondition, Refusal, VersionSet,
-        VersionWrite,
+        Admission, Context, ContextKey, Coordinated, Minter, Precondition, Refusal, Retry,
+        VersionSet, VersionWrite,
         mode::document::{
             edit::{Edit, EditKind},
             write::apply,
@@ -61,7 +61,7 @@ impl Request {
 
     pub(super) fn resent(&self) -> Self {
         let mut retry = self.clone();
-        retry.write.repeated = true;
+        retry.write.retry = Retry::Resent;
         retry
     }
 }
