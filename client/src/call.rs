@@ -25,7 +25,7 @@ use crate::{
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, Source,
-    Watched, WriteReply,
+    Watched, WriteReply, compat,
 };
 
 /// An operation gives up after this many errors that may be specific to the node that was asked.
@@ -137,8 +137,10 @@ pub(crate) async fn run(
     timeout: Duration,
 ) -> Result<Response, ErrorBody> {
     if pool.stop.is_cancelled() {
-        let message = "this client was closed; nothing was applied. Connect again";
-        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+        let message = "this client was closed";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice("Connect again"));
     }
     let deadline = Instant::now() + timeout;
     let mut call = Call {
@@ -169,7 +171,7 @@ impl Call<'_> {
     async fn run(&mut self) -> Result<Response, ErrorBody> {
         let mut denial = None;
         loop {
-            let outcome = match (self.next_link(), self.slow.take()) {
+            let mut outcome = match (self.next_link(), self.slow.take()) {
                 (Some(link), slow) => {
                     self.slow = slow;
                     self.tried.push(link.clone());
@@ -195,6 +197,9 @@ impl Call<'_> {
                     continue;
                 }
             };
+            if let AttemptResult::Answer(Response::Error(body)) = &mut outcome {
+                compat::upgrade(body);
+            }
             match outcome {
                 AttemptResult::Answer(Response::Error(body)) if self.is_sent_away(&body) => {
                     self.answer = Some(body);
@@ -330,16 +335,21 @@ impl Call<'_> {
         if !self.ambiguous || last.code == ErrorCode::UnknownOutcome {
             return last;
         }
-        // Remove "nothing was applied" from the message: that holds for the last attempt, but an
-        // earlier attempt may have been applied.
-        let why = last.message.replace("; nothing was applied", "");
-        ErrorBody {
+        // The outcome in the last message does not hold for the earlier attempts.
+        let message = format!(
+            "the write may or may not have been applied: the request failed after it was sent: {}",
+            last.problem()
+        );
+        let error = ErrorBody {
             code: ErrorCode::UnknownOutcome,
-            message: format!(
-                "the write may or may not have been applied: the request failed after it was \
-                 sent: {why}"
-            ),
+            message,
+            problem: None,
+            advice: None,
             ..last
+        };
+        match last.advice {
+            Some(advice) => error.with_advice(&advice),
+            None => error,
         }
     }
 

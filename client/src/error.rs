@@ -1,6 +1,6 @@
 //! Errors: what went wrong, whether a write was applied, and whether a retry makes sense.
 
-use quorate_wire::{ErrorBody, ErrorCode, Limit};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit};
 
 use crate::{ids::OpId, profile::ProfileError, tls::TlsError};
 
@@ -116,6 +116,13 @@ impl Error {
         self.body.limit
     }
 
+    /// Returns why the request failed, where the code and the limit are not specific enough.
+    // Not named `cause`, which would shadow the method of `std::error::Error`.
+    #[must_use]
+    pub const fn cause_code(&self) -> Option<Cause> {
+        self.body.cause
+    }
+
     /// After a write with an unknown outcome: returns the names of the nodes known to have stored it.
     #[must_use]
     pub fn stored_on(&self) -> &[String] {
@@ -149,14 +156,11 @@ impl Error {
     /// Converts the error of the read that precedes a delete. The node advises a lower `r`, which a delete
     /// does not take.
     pub(crate) fn before_delete(mut self) -> Self {
-        if let Some(cause) = self
-            .body
-            .message
-            .strip_suffix("ask for fewer with a lower r")
-        {
-            self.body.message = format!(
-                "{cause}read with a lower r, and delete with that context. Nothing was applied"
-            );
+        if self.body.cause == Some(Cause::ReadQuorum) {
+            *self.body = ErrorBody::new(self.code(), self.body.problem())
+                .not_applied()
+                .with_advice("Try again, or read with a lower r, and delete with that context")
+                .with_cause(Cause::ReadQuorum);
         }
         self
     }

@@ -181,7 +181,7 @@ pub mod tools;
 pub mod transport;
 
 pub use bytes::Bytes;
-pub use quorate_wire::{BadContentType, Conflicts, ContentType, ErrorCode, Limit, Sites};
+pub use quorate_wire::{BadContentType, Cause, Conflicts, ContentType, ErrorCode, Limit, Sites};
 
 pub use crate::{
     bucket::Bucket,

@@ -96,9 +96,13 @@ impl Queue {
             Timeout::Default(limit) => Box::pin(self.wait_while_moving(count, limit)).await,
         };
         permit.ok_or_else(|| {
-            let message = "the operation timed out in this client's queue; nothing was applied. Send \
-                           fewer at once, or allow more time";
+            let message = "the operation timed out in this client's queue";
             ErrorBody::overloaded(Limit::ClientOperations, message)
+                .not_applied()
+                .with_advice(
+                    "Send \
+                           fewer at once, or allow more time",
+                )
         })
     }
 

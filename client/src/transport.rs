@@ -6,7 +6,7 @@ pub(crate) mod failure;
 mod resolve;
 pub(crate) mod settings;
 
-use quinn::{Connection, ConnectionError};
+use quinn::Connection;
 
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
@@ -22,11 +22,7 @@ pub use self::{
 #[must_use]
 pub fn rejection(connection: &Connection) -> Option<ConnectFailure> {
     let why = connection.close_reason()?;
-    let is_invalid = matches!(&why, ConnectionError::ConnectionClosed(remote)
-        if failure::is_tls_alert(remote.error_code));
-    let is_revoked = matches!(&why, ConnectionError::ApplicationClosed(remote)
-        if remote.error_code == close::ACCESS_ENDED.into());
-    (is_invalid || is_revoked).then_some(ConnectFailure::Connection(why))
+    failure::is_rejection(&why).then_some(ConnectFailure::Connection(why))
 }
 
 /// Codes that tell the peer why a connection was closed.

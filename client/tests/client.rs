@@ -459,11 +459,10 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
     let cluster = Cluster::start(
         1,
         handler(|_, _| {
-            let message = "Try again, or ask for fewer with a lower r";
-            Reaction::Answer(Response::Error(quorate_wire::ErrorBody::new(
-                ErrorCode::Unavailable,
-                message,
-            )))
+            let error = quorate_wire::ErrorBody::new(ErrorCode::Unavailable, "n2 is down");
+            Reaction::Answer(Response::Error(
+                error.with_cause(quorate_wire::Cause::ReadQuorum),
+            ))
         }),
     );
     let client = cluster.client(LONG).await;

@@ -56,6 +56,8 @@ pub struct Plan {
     pub minimum_share: f64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
+    /// True if a site of the new ring has fewer nodes than a bucket has replicas there.
+    pub under_replicated: bool,
     /// A hash of this plan in 12 hex digits. The operator repeats it to commit exactly this plan.
     pub digest: String,
 }
@@ -140,6 +142,7 @@ impl Plan {
                 replica_count,
             ),
             held: sites.iter().flat_map(SiteChange::held).collect(),
+            under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
             ring,
@@ -247,6 +250,10 @@ impl<'a> SiteShare<'a> {
         }
     }
 
+    fn is_under_replicated(self) -> bool {
+        self.ring.members_in(self.site).count() < usize::from(self.replicas)
+    }
+
     fn warnings(self) -> Vec<String> {
         let mut warnings = Vec::new();
         let count = self.ring.members_in(self.site).count();
@@ -259,7 +266,7 @@ impl<'a> SiteShare<'a> {
         } else {
             ("the ring".to_owned(), String::new())
         };
-        if count < n {
+        if self.is_under_replicated() {
             warnings.push(format!(
                 "{scope} has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
                  under-replicated, and quorums are limited to the existing nodes"

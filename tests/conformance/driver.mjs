@@ -79,8 +79,8 @@ async function call(verb, terms) {
 
 function show(result = {}) {
   if (result instanceof QuorateError) {
-    const { code, applied, opId = null, message } = result;
-    return { error: code, maybe_applied: applied === "maybe", op_id: opId, message };
+    const { code, applied, opId = null, causeCode = null, message } = result;
+    return { error: code, maybe_applied: applied === "maybe", op_id: opId, cause: causeCode, message };
   }
   if (result instanceof Error) return { error: result.stack };
   if (Array.isArray(result)) return { entries: result.map(show) };

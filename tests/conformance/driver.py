@@ -95,6 +95,7 @@ class Driver:
                 return {
                     "error": result.code,
                     "maybe_applied": result.maybe_applied,
+                    "cause": result.cause_code,
                     "op_id": getattr(result, "op_id", None),
                     "message": str(result),
                 }

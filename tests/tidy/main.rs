@@ -10,6 +10,7 @@
 
 mod imports;
 mod links;
+mod phrases;
 mod words;
 
 use std::{

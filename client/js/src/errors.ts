@@ -1,16 +1,31 @@
 // Errors: what went wrong, and whether a write was applied.
 
+interface Details extends ErrorOptions {
+  causeCode?: string | undefined;
+  /** The problem and the advice, if the message also states an outcome. */
+  withoutOutcome?: string;
+}
+
+const textsWithoutOutcome = new WeakMap<Error, string>();
+
+/** Describes an error without saying whether anything was applied. */
+export const withoutOutcome = (error: Error) => textsWithoutOutcome.get(error) ?? error.message;
+
 /** The base of all errors of this client. Its message says what happened, and what to do. */
 export class QuorateError extends Error {
   /** The code of the command line and of HTTP, such as `unknown_bucket`, or one of the client's own. */
   readonly code: string;
   /** `"no"`: this call certainly changed nothing. Only an {@link UnknownOutcomeError} says `"maybe"`. */
   readonly applied: "no" | "maybe" = "no";
+  /** Why a node rejected the call, such as `read_quorum`, where `code` is not specific enough. */
+  readonly causeCode?: string | undefined;
 
-  constructor(code: string, message: string, options?: ErrorOptions) {
+  constructor(code: string, message: string, options?: Details) {
     super(message, options);
     this.name = new.target.name;
     this.code = code;
+    this.causeCode = options?.causeCode;
+    if (options?.withoutOutcome) textsWithoutOutcome.set(this, options.withoutOutcome);
   }
 }
 
@@ -25,10 +40,10 @@ export class UnknownOutcomeError extends QuorateError {
 
   constructor(opId: string | undefined, cause: unknown) {
     const advice = opId ? `retry it with opId "${opId}"` : "read before you write again";
-    const why = cause instanceof Error ? cause.message : String(cause);
-    // The last attempt's "nothing was applied" does not hold for the earlier ones.
-    const last = why.replace(/(;|, and) (nothing was|was not) applied/g, "");
-    super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, { cause });
+    // The outcome of the last attempt does not hold for the earlier ones.
+    const last = cause instanceof Error ? withoutOutcome(cause) : String(cause);
+    const options = { cause, causeCode: cause instanceof QuorateError ? cause.causeCode : undefined };
+    super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, options);
     this.opId = opId;
   }
 }
@@ -58,4 +73,5 @@ export class BadAnswerError extends QuorateError {}
 export class LockLostError extends QuorateError {}
 
 /** Returns the error for a wrong argument. */
-export const invalid = (why: string) => new InvalidError("invalid_argument", `${why}; nothing was applied`);
+export const invalid = (why: string) =>
+  new InvalidError("invalid_argument", `${why}; nothing was applied`, { withoutOutcome: why });

@@ -90,6 +90,7 @@ export class Pool {
 
 function expired(): UnavailableError {
   const advice = "check that the nodes respond, make fewer calls at once, or allow more time";
-  const message = `the call timed out in the client's queue, and was not applied; ${advice}`;
-  return new UnavailableError("overloaded", message);
+  const problem = "the call timed out in the client's queue";
+  const message = `${problem}, and was not applied; ${advice}`;
+  return new UnavailableError("overloaded", message, { withoutOutcome: `${problem}; ${advice}` });
 }

@@ -22,6 +22,9 @@ export interface Failure {
 export interface ErrorJson {
   code: string;
   message: string;
+  cause?: string;
+  problem?: string;
+  advice?: string;
   limit?: string;
   definite?: boolean;
 }
@@ -80,14 +83,18 @@ export class RetryBudget {
   }
 }
 
+/** Compatibility with release 0.4.0, which sends no `problem`. No other code may interpret a message. */
+const problemOf04 = (message: string) => String(message).replace(/(;|, and) nothing was applied/g, "");
+
 /** Judges the error of a node. Undefined if it is none. */
 export function failureOf(json: ErrorJson | undefined): Failure | undefined {
   const known = json && CODES.get(json.code);
   if (!known) return undefined;
-  const { code, message, limit, definite } = json;
+  const { code, message, limit, definite, cause: causeCode, problem = problemOf04(message), advice } = json;
   const [Kind, retry] = known;
   const doubt = code === "unknown_outcome";
-  const error = new Kind(doubt ? "unavailable" : code, message);
+  const withoutOutcome = advice ? `${problem}. ${advice}` : problem;
+  const error = new Kind(doubt ? "unavailable" : code, message, { causeCode, withoutOutcome });
   return { error, doubt, definite, limit, retry: doubt && limit !== undefined ? "never" : retry };
 }
 
@@ -133,12 +140,15 @@ export function summary(failures: Map<string, Failure>): QuorateError {
   const ours = all.filter((error) => error.code !== "wrong_site");
   const reached = ours.length > 0 ? ours.filter((error) => error.code !== "unreachable") : all;
   const cause = reached.find((error) => error.constructor === UnavailableError) ?? reached[0];
-  const each = [...failures].map(([url, failure]) => `\n  ${url}: ${failure.error.message}`).join("");
-  if (!cause) {
-    const message = `no node responded; check the addresses and that the nodes are running:${each}`;
-    return new UnavailableError("unavailable", message, { cause: all[0] });
-  }
+  const list = (text: (error: Error) => string) =>
+    [...failures].map(([url, failure]) => `\n  ${url}: ${text(failure.error)}`).join("");
+  const title = cause
+    ? "no node could serve the request:"
+    : "no node responded; check the addresses and that the nodes are running:";
+  const message = title + list((error) => error.message);
+  const withoutOutcome = title + list(errors.withoutOutcome);
+  if (!cause) return new UnavailableError("unavailable", message, { cause: all[0], withoutOutcome });
   const Kind = cause.constructor as typeof QuorateError;
   const code = cause.code === "wrong_site" ? "invalid_argument" : cause.code;
-  return new Kind(code, `no node could serve the request:${each}`, { cause });
+  return new Kind(code, message, { cause, causeCode: cause.causeCode, withoutOutcome });
 }

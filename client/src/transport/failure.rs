@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use quinn::ConnectionError;
 use quinn_proto::TransportErrorCode;
+use quorate_wire::ConnectCause;
 use rustls::AlertDescription;
 
 use super::resolve::{DnsFailure, Resolution, Resolver};
@@ -43,6 +44,24 @@ impl ConnectFailure {
         Self::Silent.given(Resolver::system().current(address))
     }
 
+    /// Returns the typed cause.
+    #[must_use]
+    pub fn kind(&self) -> ConnectCause {
+        match self {
+            Self::Dns(_) => ConnectCause::Dns,
+            Self::Remembered(_, last) => last.kind().min(ConnectCause::Dns),
+            Self::NoIpv6(_) => ConnectCause::NoIpv6,
+            Self::Silent => ConnectCause::NoResponse,
+            Self::Connection(ConnectionError::TransportError(local))
+                if is_tls_alert(local.code) =>
+            {
+                ConnectCause::Certificate
+            }
+            Self::Connection(error) if is_rejection(error) => ConnectCause::Certificate,
+            Self::Dial(_) | Self::Refused | Self::Connection(_) => ConnectCause::Other,
+        }
+    }
+
     /// Blames DNS as well, unless it has confirmed the addresses.
     pub(super) fn given(self, found: Resolution) -> Self {
         match found.failure {
@@ -71,6 +90,15 @@ impl From<quinn::ConnectError> for ConnectFailure {
             Self::Dial(error)
         }
     }
+}
+
+/// True if the peer has closed the connection because of this side's certificate.
+pub(super) fn is_rejection(why: &ConnectionError) -> bool {
+    let is_invalid = matches!(why, ConnectionError::ConnectionClosed(remote)
+        if is_tls_alert(remote.error_code));
+    let is_revoked = matches!(why, ConnectionError::ApplicationClosed(remote)
+        if remote.error_code == super::close::ACCESS_ENDED.into());
+    is_invalid || is_revoked
 }
 
 /// TLS alerts are transport errors with these numbers (RFC 9001, section 4.8).

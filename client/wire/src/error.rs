@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{limit::Limit, words::words};
+use super::{cause::Cause, limit::Limit, words::words};
 
 words! {
     /// The machine-readable kind of an error.
@@ -87,7 +87,7 @@ pub struct ErrorBody {
     pub code: ErrorCode,
     /// Text for people: what happened, to which node and key, and what to do next. HTTP, the
     /// libraries and the CLI all show it unchanged, so it names parameters by field name (`r`). It
-    /// mentions a CLI flag only as part of a complete command for operators.
+    /// mentions a CLI flag only as part of a complete command for operators. Programs must not interpret it.
     pub message: String,
     /// The limit that caused the error. Always set when `code` is `overloaded`.
     #[serde(default)]
@@ -99,6 +99,15 @@ pub struct ErrorBody {
     /// strong keys can say so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub definite: bool,
+    /// Why the request failed, where `code` and `limit` are not specific enough.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
+    /// What happened, without the outcome and the advice that `message` adds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<Box<str>>,
+    /// What to do next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<Box<str>>,
 }
 
 impl ErrorBody {
@@ -111,7 +120,50 @@ impl ErrorBody {
             limit: None,
             stored_on: Vec::new(),
             definite: false,
+            cause: None,
+            problem: None,
+            advice: None,
         }
+    }
+
+    /// Sets the cause.
+    #[must_use]
+    pub const fn with_cause(mut self, cause: Cause) -> Self {
+        self.cause = Some(cause);
+        self
+    }
+
+    /// Adds to the message that nothing was applied.
+    #[must_use]
+    pub fn not_applied(self) -> Self {
+        self.with_outcome("; nothing was applied")
+    }
+
+    /// Appends the outcome, which begins with its punctuation, to the message but not to the problem.
+    #[must_use]
+    pub fn with_outcome(mut self, outcome: &str) -> Self {
+        self.append(outcome);
+        self
+    }
+
+    /// Sets the advice, and appends it to the message as a new sentence.
+    #[must_use]
+    pub fn with_advice(mut self, advice: &str) -> Self {
+        self.append(&format!(". {advice}"));
+        self.advice = Some(advice.into());
+        self
+    }
+
+    fn append(&mut self, text: &str) {
+        self.problem
+            .get_or_insert_with(|| self.message.as_str().into());
+        self.message.push_str(text);
+    }
+
+    /// Returns what happened, for a caller that states its own outcome or advice.
+    #[must_use]
+    pub fn problem(&self) -> &str {
+        self.problem.as_deref().unwrap_or(&self.message)
     }
 
     /// Returns an `overloaded` error that names the limit.

@@ -34,7 +34,9 @@ pub mod access;
 pub mod activity;
 pub mod bucket;
 pub mod bulk_load;
+mod cause;
 pub mod codec;
+pub mod compat;
 mod content_type;
 mod convergence;
 pub mod error;
@@ -68,6 +70,7 @@ pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
     TermKind, VersionBound,
 };
+pub use cause::{Cause, ConnectCause};
 pub use codec::{DecodeError, decode_body};
 pub use content_type::{BadContentType, ContentType};
 pub use convergence::ConvergenceWait;

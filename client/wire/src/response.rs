@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     access::AccessReply,
     bucket::BucketInfo,
+    cause::ConnectCause,
+    compat,
     error::ErrorBody,
     feed::FeedReply,
     health::NodeCondition,
@@ -403,6 +405,9 @@ pub struct NodeStatus {
     /// Peers that the node cannot connect to, and why. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<(String, String)>,
+    /// The typed cause for each peer in `unreachable`. Read it with [`Self::connect_failures`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_causes: Vec<(String, ConnectCause)>,
     /// The earliest expiry among the node's certificates, in Unix seconds; zero if unknown.
     #[serde(skip_serializing_if = "is_no_count")]
     pub certificate_expires: u64,
@@ -436,6 +441,18 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Returns each peer that the node cannot connect to, with the cause and its description.
+    pub fn connect_failures(&self) -> impl Iterator<Item = (&str, ConnectCause, &str)> {
+        self.unreachable.iter().map(|(peer, why)| {
+            let typed = self
+                .unreachable_causes
+                .iter()
+                .find(|(name, _)| name == peer);
+            let cause = typed.map_or_else(|| compat::connect_cause(why), |(_, cause)| *cause);
+            (peer.as_str(), cause, why.as_str())
+        })
+    }
+
     /// True if the node waits for an operator to accept a loss.
     #[must_use]
     pub fn has_data_loss(&self) -> bool {

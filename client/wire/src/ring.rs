@@ -170,6 +170,9 @@ pub struct RingPlan {
     /// For each site of the new ring, what its loss would take away. Empty if there is only one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub site_losses: Vec<String>,
+    /// True if a site of the new ring has fewer nodes than a bucket has replicas there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub under_replicated: bool,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
 }

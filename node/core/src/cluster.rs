@@ -9,7 +9,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
+use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
 use crate::{
     cluster::{
@@ -496,19 +496,30 @@ impl Cluster {
     ) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
-        let outcome = match what {
-            "r" => "",
-            _ => "; nothing was applied",
-        };
+        let is_read = what == "r";
         let all = replicas.len();
-        let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
-            format!("; the bucket has no replicas in site {}", self.site())
+        let (cause, fewer) = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
+            (
+                None,
+                format!("; the bucket has no replicas in site {}", self.site()),
+            )
         } else if let Some(site) = self.unreachable_site(replicas) {
-            format!(", or ask for fewer sites, to proceed without {site}")
+            (
+                Some(Cause::Quorum),
+                format!(", or ask for fewer sites, to proceed without {site}"),
+            )
         } else if needed > 1 {
-            format!(", or ask for fewer with a lower {what}")
+            let cause = if is_read {
+                Cause::ReadQuorum
+            } else {
+                Cause::Quorum
+            };
+            (
+                Some(cause),
+                format!(", or ask for fewer with a lower {what}"),
+            )
         } else {
-            String::new()
+            (None, String::new())
         };
         // A coordinator alone, or the sum of several sites' quorums, is not what the caller has set.
         let is_one_site =
@@ -519,13 +530,16 @@ impl Cluster {
             needed.to_string()
         };
         let message = format!(
-            "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {}){outcome}. \
-             {}{fewer}",
+            "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {})",
             self.name(self.me),
             down.join(", "),
-            self.unreachable_advice(),
         );
-        ErrorBody::new(ErrorCode::Unavailable, message)
+        let error = ErrorBody {
+            cause,
+            ..ErrorBody::new(ErrorCode::Unavailable, message)
+        };
+        let error = if is_read { error } else { error.not_applied() };
+        error.with_advice(&format!("{}{fewer}", self.unreachable_advice()))
     }
 }
 

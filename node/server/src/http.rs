@@ -60,7 +60,7 @@ use self::{
 use crate::{
     access::{
         Registration,
-        transport::{NEEDS_TLS, Transport},
+        transport::{NEEDS_TLS, TLS_ADVICE, Transport},
     },
     config::files::PublicTls,
     observe::traces,
@@ -246,7 +246,9 @@ async fn guard(
 ) -> Response {
     // The dashboard's files too: the page would send its token in the same way.
     if transport == Transport::Exposed {
-        return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS).into_response();
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS)
+            .not_applied(Some(TLS_ADVICE))
+            .into_response();
     }
     if transport == Transport::Plain && !access::has_allowed_host(&request, &web.settings.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \

@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
 use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
-use quorate_wire::ErrorCode;
+use quorate_wire::{Cause, ErrorCode};
 
 use crate::cli::{
     cluster::{ClusterCommand, HealthCommand},
@@ -187,7 +187,7 @@ fn advised(mut failure: Failure, command: &Command) -> Failure {
             ClusterCommand::Status(_) | ClusterCommand::Cluster(HealthCommand::Status(_))
         )
     );
-    let told = failure.message.contains("are up") || failure.message.contains("cancel-load");
+    let told = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
     if failure.code == ErrorCode::Unavailable && !told && !status {
         let program = quoting::program();
         failure.advice = Some(format!(

@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use quorate_client::{Error, tools};
 use quorate_server::view;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
 /// A failed command. Its error code determines the exit code.
@@ -12,6 +12,9 @@ use serde_json::{Value, json};
 pub(crate) struct Failure {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
+    pub(crate) cause: Option<Cause>,
+    /// The message without the outcome and the advice that a node has added.
+    pub(crate) problem: Option<Box<str>>,
     /// Additional fields for the JSON form of the error, beside `code` and `message`.
     pub(crate) details: Value,
     /// What a person could do next. Not part of the JSON.
@@ -31,6 +34,8 @@ impl Failure {
         Self {
             code,
             message: message.into(),
+            cause: None,
+            problem: None,
             details: json!({}),
             advice: None,
         }
@@ -57,6 +62,8 @@ impl From<ErrorBody> for Failure {
             code: body.code,
             details: view::error::details(&body),
             message: body.message,
+            cause: body.cause,
+            problem: body.problem,
             advice: None,
         }
     }

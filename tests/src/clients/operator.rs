@@ -264,10 +264,7 @@ impl Operator {
                     .count()
             };
             let shrinks = |site| leaves(site) > 0 && in_site(site) < MEMBERS_MIN + leaves(site);
-            let is_short = plan
-                .warnings
-                .iter()
-                .any(|warning| warning.contains("fewer nodes"));
+            let is_short = plan.under_replicated;
             let is_too_small = match &plan.staged[..] {
                 // A dead node must go, even if its site then has fewer nodes than replicas.
                 [only] if self.sites.loses_one_node && only.starts_with("remove") => false,

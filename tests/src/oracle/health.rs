@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{message::Message, node::Node};
 use quorate_ring::ClusterConfig;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
+use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
 use self::hindrance::{FailureCause, Refusals, Route, merging_key};
 use crate::{
@@ -143,7 +143,8 @@ impl Health {
         self.nodes[node].unregistered_at >= Some(began)
     }
 
-    /// Returns whether an unknown outcome quotes a justified rejection.
+    /// Returns whether an unknown outcome quotes a justified rejection. The text only identifies the
+    /// rejection that was sent, whatever its wording. A cause would also match the rejections of other keys.
     fn quotes_rejection(&self, serial: u64, error: &ErrorBody) -> bool {
         let mut sent = self.rejections.get(&serial).into_iter().flatten();
         error.code == ErrorCode::UnknownOutcome && sent.any(|text| error.message.contains(text))
@@ -338,7 +339,7 @@ impl World {
         let error = if let Response::Error(error) = response {
             // This is the response that the client asked for.
             if self.health.cancelled.contains(&waiting.attempt.serial)
-                && error.message.contains("cancelled by its client")
+                && error.cause == Some(Cause::Cancelled)
             {
                 return;
             }

@@ -141,7 +141,7 @@ impl World {
             // A rejoining node must have no old records to set aside (quarantine), because it handed all over
             // when it left the ring. The exception is a node that was restored from a backup.
             NodeEvent::Quarantined { records: 1.., why }
-                if *why == QuarantineReason::Away.as_str() && !self.displaced.contains(&node) =>
+                if *why == QuarantineReason::Away && !self.displaced.contains(&node) =>
             {
                 self.never("handover (P1, W7)", event)
             }

@@ -37,8 +37,16 @@ def refusal_of(address: Address, reply: Reply) -> QuorateError:
 def error_of(refusal: Json) -> QuorateError:
     error = coded(BY_CODE[refusal["code"]](refusal["message"]), refusal["code"])
     error.limit = refusal.get("limit")
+    error.cause_code = refusal.get("cause")
+    problem = refusal.get("problem") or _problem_of_0_4(refusal["message"])
+    error._without_outcome = f"{problem}. {refusal['advice']}" if "advice" in refusal else problem
     error._is_final = error._is_definite = refusal.get("definite", False)
     return error
+
+
+def _problem_of_0_4(message: str) -> str:
+    """Compatibility with release 0.4.0, which sends no `problem`. No other code may interpret a message."""
+    return message.replace("; nothing was applied", "")
 
 
 def _of_proxy(address: Address, reply: Reply) -> QuorateError:

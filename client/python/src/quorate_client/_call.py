@@ -15,7 +15,7 @@ from urllib.parse import quote_from_bytes
 from ._answers import result_of
 from ._arguments import duration, to_bytes
 from ._cluster import Cluster, Message, Node
-from ._errors import BadAnswer, QuorateError, Unavailable, UnknownOutcome
+from ._errors import BadAnswer, QuorateError, Unavailable, UnknownOutcome, converted
 from ._http import Deadline, Reply
 from ._ids import date_of
 from ._pool import Lane
@@ -89,14 +89,15 @@ class Request:
             return last
         if not self.is_unknown:
             # A stopping node says "unknown" to reads too.
-            return Unavailable(str(last)) if isinstance(last, UnknownOutcome) else last
+            return converted(last, Unavailable) if isinstance(last, UnknownOutcome) else last
         op_id = self.op_id if is_retried(last) and not self.has_read else None
-        # That holds only for the last attempt.
-        why = str(last).replace("; nothing was applied", "")
+        # The outcome of the last attempt does not hold for the earlier ones.
+        why = last._without_outcome or str(last)
         advice = f"Retry it with again={op_id!r}" if op_id else "Read the key before you retry"
         error = UnknownOutcome(f"the write may or may not have been applied: {why}. {advice}")
         error.op_id = op_id
         error.limit = last.limit
+        error.cause_code = last.cause_code
         error.__cause__ = last
         return error
 

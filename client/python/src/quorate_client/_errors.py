@@ -13,9 +13,13 @@ class QuorateError(Exception):
     limit: str | None = None
     """The name of the resource limit that has caused the error, if one has."""
 
+    cause_code: str | None = None
+    """Why a node rejected the call, such as `read_quorum`, where `code` is not specific enough."""
+
     _is_definite = False  # No attempt of the write was applied, not even an earlier one.
     _is_final = False  # No retry follows, whatever the code.
     _retry_after = 0.0
+    _without_outcome: str | None = None  # The problem and the advice, if the text also states an outcome.
 
 
 class UnknownOutcome(QuorateError):
@@ -99,3 +103,18 @@ BY_CODE: dict[str, type[QuorateError]] = {
 def coded(error: QuorateError, code: str) -> QuorateError:
     error.code = code
     return error
+
+
+def not_applied(kind: type[QuorateError], problem: str, advice: str = "") -> QuorateError:
+    advice = advice and f". {advice}"
+    error = kind(f"{problem}; nothing was applied{advice}")
+    error._without_outcome = problem + advice
+    return error
+
+
+def converted(error: QuorateError, kind: type[QuorateError]) -> QuorateError:
+    """Returns an error of another class with the same text and cause."""
+    other = kind(str(error))
+    other.cause_code = error.cause_code
+    other._without_outcome = error._without_outcome
+    return other

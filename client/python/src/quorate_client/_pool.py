@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Generic, Literal, TypeVar
 
-from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, coded
+from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, coded, not_applied
 from ._http import Address, Connection, Deadline, Reply
 from ._steps import Pause, Signal, Steps, Timer
 
@@ -102,9 +102,11 @@ class Queue:
         # A write without the time for its answer would end as unknown.
         needed = min(max(timer.timeout / 5, 3 * self._slowest), at_arrival / 2)
         if not ticket.is_set or timer.left() < needed:
-            error = Unavailable(
-                "the call timed out in the client's queue; nothing was applied. Check that the nodes are up, "
-                "make fewer calls at once, or raise `timeout` or `max_connections`"
+            error = not_applied(
+                Unavailable,
+                "the call timed out in the client's queue",
+                "Check that the nodes are up, make fewer calls at once, or raise `timeout` or "
+                "`max_connections`",
             )
             raise coded(error, "overloaded")
 
@@ -195,9 +197,10 @@ class Pool:
         try:
             yield from connection.open(address, self._tls, deadline)
         except ssl.SSLCertVerificationError as error:
-            raise Untrusted(
-                f"the certificate of {address} is not trusted ({error}); nothing was applied. Give the "
-                "cluster's CA as `ca`, and use a host name or address that is in the certificate"
+            raise not_applied(
+                Untrusted,
+                f"the certificate of {address} is not trusted ({error})",
+                "Give the cluster's CA as `ca`, and use a host name or address that is in the certificate",
             ) from error
         except OSError as error:
             raise coded(Unavailable(str(error) or "timed out"), "unreachable") from error

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from ._answers import refusal_of
 from ._cluster import Cluster, Message, Node
-from ._errors import InvalidArgument, QuorateError, Unavailable, UnknownOutcome, coded
+from ._errors import InvalidArgument, QuorateError, Unavailable, UnknownOutcome, coded, converted, not_applied
 from ._http import Deadline
 from ._pool import Lane
 from ._steps import Pause, Steps, Timer, backoff
@@ -137,14 +137,14 @@ class Attempts:
     def _summary(self) -> QuorateError:
         """Returns the most telling failure of those that the nodes had last."""
         if not self._failures:
-            return Unavailable("the call timed out before it was sent; nothing was applied. Raise `timeout`")
+            return not_applied(Unavailable, "the call timed out before it was sent", "Raise `timeout`")
         errors = list(self._failures.values())
         errors = [error for error in errors if error.code != "wrong_site"] or errors
         answers = [error for error in errors if error.code not in _UNANSWERED]
         if not answers:
             tried = "; ".join(f"{node.address}: {error}" for node, error in self._failures.items())
             return Unavailable(f"no node responded ({tried}). Check the addresses and that the nodes are up")
-        return InvalidArgument(str(answers[-1])) if answers[-1].code == "wrong_site" else answers[-1]
+        return converted(answers[-1], InvalidArgument) if answers[-1].code == "wrong_site" else answers[-1]
 
     def _needs_discovery(self) -> bool:
         if self._needs_time() and not self._cluster.ids.is_fresh():

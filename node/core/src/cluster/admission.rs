@@ -38,11 +38,13 @@ impl Cluster {
             return Ok(());
         }
         let name = self.name(self.me);
-        let message = format!(
-            "{name} has not been admitted to the cluster; nothing was applied. Try another node, \
+        let message = format!("{name} has not been admitted to the cluster");
+        Err(ErrorBody::overloaded(Limit::Draining, message)
+            .not_applied()
+            .with_advice(&format!(
+                "Try another node, \
              or run quorate ring stage join {name}"
-        );
-        Err(ErrorBody::overloaded(Limit::Draining, message))
+            )))
     }
 
     /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.

@@ -79,9 +79,9 @@ const WHY_NO_TIME: &str = "this request needs cluster time, but this node has no
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn unknown_time_error() -> ErrorBody {
-    let message =
-        format!("{WHY_NO_TIME}; nothing was applied. Try another node, or correct the clocks");
-    ErrorBody::overloaded(Limit::ClocksCompared, message)
+    ErrorBody::overloaded(Limit::ClocksCompared, WHY_NO_TIME)
+        .not_applied()
+        .with_advice("Try another node, or correct the clocks")
 }
 
 /// Explains to people why this node cannot issue a timestamp. None unless `limit` is an error of

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
-use quorate_wire::{CredentialUse, Response};
+use quorate_wire::{ConnectCause, CredentialUse, Response};
 
 use crate::{
     effect::event::Event,
@@ -80,7 +80,7 @@ pub struct HostStatus {
     /// True in an unoptimised build. The version in the node's status then ends with `+debug`.
     pub is_debug_build: bool,
     /// Names of nodes that this one cannot connect to, and why.
-    pub unreachable: Vec<(String, String)>,
+    pub unreachable: Vec<(String, ConnectCause, String)>,
     /// When the first of this node's certificates expires, in Unix seconds; zero if unknown.
     pub certificate_expires: u64,
     /// The name of the CA that has signed this node's certificate.

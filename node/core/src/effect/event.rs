@@ -2,7 +2,7 @@
 
 use quorate_gossip::Event as MembershipEvent;
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
-use quorate_wire::Limit;
+use quorate_wire::{Limit, QuarantineReason};
 
 use crate::{
     model::{
@@ -234,7 +234,7 @@ pub enum Event {
         /// Number of records.
         records: u64,
         /// The reason.
-        why: &'static str,
+        why: QuarantineReason,
     },
     /// The members agreed that this node's earlier data does not count. The node receives the data
     /// of the other owners.

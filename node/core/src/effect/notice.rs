@@ -66,7 +66,17 @@ pub(crate) struct MissingBase {
 pub(crate) struct Repaired {
     pub(crate) replica: NodeId,
     /// Why the replica refused the repair; none if the replica stored it.
-    pub(crate) refusal: Option<String>,
+    pub(crate) refusal: Option<RepairFailure>,
+}
+
+/// Why a replica did not store a repair.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum RepairFailure {
+    #[error("{0}")]
+    Limit(Limit),
+    /// The text is only for display.
+    #[error("{0}")]
+    Other(String),
 }
 
 /// An internal event that one component of the node reports, and on which other components must act.

@@ -38,10 +38,11 @@ impl Gate {
         }
         let Self { since, feature } = self;
         let message = format!(
-            "{feature} needs cluster version {since}, but this cluster is at version {version}; nothing was \
-             applied. Upgrade all nodes, and then run `quorate cluster finalize`"
+            "{feature} needs cluster version {since}, but this cluster is at version {version}"
         );
-        Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
+        Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice("Upgrade all nodes, and then run `quorate cluster finalize`"))
     }
 }
 
@@ -50,3 +51,6 @@ pub const TRANSFER_STALLS: Gate = Gate::v3("reporting why a transfer is stalled"
 
 /// The gaps in a page of a transfer, and the call that accepts their loss.
 pub const GAP_REPORTS: Gate = Gate::v3("accepting a loss through another node");
+
+/// The cause, problem and advice in the error of a forwarded write.
+pub const ERROR_CAUSES: Gate = Gate::v3("reporting the cause of an error to another node");

@@ -582,8 +582,11 @@ impl<'a> View<'a> {
         let repaired = self.parts.damage_totals.repaired;
         let (behind_keys, oldest) = self.parts.anti_entropy.repair_backlog();
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
-        let mut unreachable = self.shared.cluster.host_status.unreachable.clone();
-        unreachable.retain(|(name, _)| !self.reaches(NodeId::of_name(name)));
+        let failures = self.shared.cluster.host_status.unreachable.iter();
+        let (unreachable, unreachable_causes) = failures
+            .filter(|(name, ..)| !self.reaches(NodeId::of_name(name)))
+            .map(|(name, cause, why)| ((name.clone(), why.clone()), (name.clone(), *cause)))
+            .unzip();
         let rebuilding = self
             .shared
             .cluster
@@ -607,6 +610,7 @@ impl<'a> View<'a> {
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
             disk_low: self.free_bytes_if_low(),
             unreachable,
+            unreachable_causes,
             certificate_expires: self.shared.cluster.host_status.certificate_expires,
             issuer: self.shared.cluster.host_status.issuer.clone(),
             trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),

@@ -9,7 +9,7 @@ use std::{any::Any, fmt::Debug, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::State;
 use quorate_ring::{NodeId, NodeUuid, Token};
-use quorate_wire::{ErrorBody, Limit, Response};
+use quorate_wire::{ErrorBody, Limit, Response, compat};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -28,6 +28,7 @@ use crate::{
     },
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     model::{
+        gate::ERROR_CAUSES,
         gc_epoch::GcEpoch,
         limits::Limits,
         quorum::Nodes,
@@ -222,8 +223,8 @@ impl Cx<'_> {
         if self.load.bytes - *reserved >= bytes_max {
             let limit = Limit::RequestBytesInFlight;
             self.out.event(Event::Refused { limit });
-            let message = format!("limit {limit} is reached on this node; nothing was applied");
-            return Err(ErrorBody::overloaded(limit, message));
+            let message = format!("limit {limit} is reached on this node");
+            return Err(ErrorBody::overloaded(limit, message).not_applied());
         }
         *reserved += size;
         self.load.bytes += size;
@@ -250,6 +251,11 @@ impl Cx<'_> {
                 self.out.push(Output::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
+                if let Response::Error(error) = &mut response
+                    && !ERROR_CAUSES.is_open(self.cluster.version())
+                {
+                    compat::downgrade(error);
+                }
                 self.out
                     .send(node, Class::Data, Message::Forwarded { id: rpc, response });
             }

@@ -16,7 +16,7 @@ use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        notice::{Notice, Repaired},
+        notice::{Notice, RepairFailure, Repaired},
         outbox::Outbox,
     },
     message::{Class, RpcId, Verdict},
@@ -104,7 +104,9 @@ impl Repairs {
                 out,
                 replica,
                 waiter,
-                Some("the coordinator has too many read repairs in progress"),
+                Some(&RepairFailure::Other(
+                    "the coordinator has too many read repairs in progress".to_owned(),
+                )),
             );
             return;
         }
@@ -126,7 +128,9 @@ impl Repairs {
                     out,
                     replica,
                     old.waiting,
-                    Some("different versions have the same dot"),
+                    Some(&RepairFailure::Other(
+                        "different versions have the same dot".to_owned(),
+                    )),
                 );
             }
         }
@@ -165,10 +169,10 @@ impl Repairs {
         };
         let refusal = match verdict {
             Verdict::Durable | Verdict::Stored => None,
-            Verdict::Overloaded(limit) => Some(limit.as_str()),
-            Verdict::Failed(reason) => Some(reason.as_str()),
+            Verdict::Overloaded(limit) => Some(RepairFailure::Limit(*limit)),
+            Verdict::Failed(reason) => Some(RepairFailure::Other(reason.clone())),
         };
-        notify_waiters(out, from, repair.waiting, refusal);
+        notify_waiters(out, from, repair.waiting, refusal.as_ref());
         true
     }
 
@@ -214,7 +218,12 @@ impl Repairs {
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));
-            notify_waiters(out, node, repair.waiting, Some("no response"));
+            notify_waiters(
+                out,
+                node,
+                repair.waiting,
+                Some(&RepairFailure::Other("no response".to_owned())),
+            );
         }
     }
 
@@ -245,10 +254,10 @@ fn notify_waiters(
     out: &mut Outbox,
     replica: NodeId,
     waiting: impl IntoIterator<Item = OpHandle>,
-    refusal: Option<&str>,
+    refusal: Option<&RepairFailure>,
 ) {
     for op in waiting {
-        let refusal = refusal.map(str::to_owned);
+        let refusal = refusal.cloned();
         let repaired = Repaired { replica, refusal };
         out.notify(op, Notice::Repaired(repaired));
     }

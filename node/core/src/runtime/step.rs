@@ -2,7 +2,7 @@
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{Cause, ErrorBody, ErrorCode};
 
 use super::origin::Origin;
 use crate::{
@@ -160,4 +160,5 @@ pub(crate) fn cancelled_error() -> ErrorBody {
         ErrorCode::Unavailable,
         "the request was cancelled by its client",
     )
+    .with_cause(Cause::Cancelled)
 }

@@ -71,8 +71,8 @@ pub(crate) const fn classify_pace(cx: &Cx<'_>, request: &Request) -> RequestPace
 /// Returns the error for a request that a limit of this node has refused.
 pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
     let (_, outcome) = size_and_error_suffix(request);
-    let message = format!("limit {limit} is reached on this node{outcome}");
-    ErrorBody::overloaded(limit, message)
+    let message = format!("limit {limit} is reached on this node");
+    ErrorBody::overloaded(limit, message).with_outcome(outcome)
 }
 
 /// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
@@ -322,9 +322,10 @@ fn refuse_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: Buck
     } else if !cx.cluster.catalogue.is_dropped(meant) {
         return cx.refuse_stale_epoch(from, rpc);
     }
-    let message =
-        "the bucket was dropped and recreated, or swapped; nothing was applied. Try again";
-    let error = ErrorBody::new(ErrorCode::Unavailable, message);
+    let message = "the bucket was dropped and recreated, or swapped";
+    let error = ErrorBody::new(ErrorCode::Unavailable, message)
+        .not_applied()
+        .with_advice("Try again");
     cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
 }
 

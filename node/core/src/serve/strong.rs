@@ -79,13 +79,14 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     let key = &record_key;
     let message = format!(
         "{} reaches {} of {count} replicas of key {key}, but a majority is needed \
-         (unreachable: {}); nothing was applied. {}",
+         (unreachable: {})",
         cx.cluster.name(cx.cluster.me),
         up.len(),
         cx.cluster.names(down).join(", "),
-        cx.cluster.unreachable_advice(),
     );
-    Err(ErrorBody::new(ErrorCode::Unavailable, message))
+    Err(ErrorBody::new(ErrorCode::Unavailable, message)
+        .not_applied()
+        .with_advice(cx.cluster.unreachable_advice()))
 }
 
 /// Returns an internal write request, without a client, that makes an owner propose the state of a

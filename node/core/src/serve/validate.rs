@@ -146,9 +146,10 @@ pub(crate) fn validate(
         }
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
             return Err(invalid(
-                "a renewal needs an existing value, so it cannot require that the key is absent; \
-                 nothing was applied. Omit the condition",
-            ));
+                "a renewal needs an existing value, so it cannot require that the key is absent",
+            )
+            .not_applied()
+            .with_advice("Omit the condition"));
         }
         // A forgotten ttl must not make a session last for ever.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
@@ -217,10 +218,11 @@ fn require_ticket(request: &WriteRequest, arrival: Arrival) -> Result<(), ErrorB
         return Ok(());
     }
     Err(invalid(format!(
-        "a write to {:?} needs the ticket of its bulk load; nothing was applied. Use `quorate import \
-         --swap` or the Rust library, of release 0.4 or later",
+        "a write to {:?} needs the ticket of its bulk load",
         request.bucket
-    )))
+    ))
+    .not_applied()
+    .with_advice("Use `quorate import --swap` or the Rust library, of release 0.4 or later"))
 }
 
 /// Returns the error for a context from other contents of the bucket. A condition on it has simply failed.
@@ -239,10 +241,12 @@ fn swapped_error(
     } else {
         ErrorCode::BadContext
     };
-    let message = format!(
-        "the bucket was swapped since key {key} was read; nothing was applied. Read it again"
-    );
-    Some(ErrorBody::new(code, message))
+    let message = format!("the bucket was swapped since key {key} was read");
+    Some(
+        ErrorBody::new(code, message)
+            .not_applied()
+            .with_advice("Read it again"),
+    )
 }
 
 /// Fails if the contents that a read began in are being deleted, so that it would find only a part.

@@ -87,7 +87,12 @@ impl Access {
     fn command(&mut self, words: &[Bytes], meter: &mut Meter) -> Result<Reply> {
         let command = match command::find(words) {
             Ok(command) => command,
-            Err(Reply::Error(error)) if error.starts_with("ERR unknown") => {
+            Err(_)
+                if words
+                    .first()
+                    .and_then(|name| command::lookup(name))
+                    .is_none() =>
+            {
                 return Ok(Reply::error("Unknown Redis command called from script"));
             }
             Err(_) => return Ok(wrong_number()),

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use tokio::net::TcpStream;
 
-/// Why a request on an [exposed](Transport::Exposed) connection is refused, and what to do.
-pub(crate) const NEEDS_TLS: &str = "this node accepts tokens without TLS only from loopback; \
-     nothing was applied. Use TLS on the same port (https:// or rediss://). If a proxy or a \
-     service mesh protects the traffic, set plaintext = true in node.toml";
+/// Why a request on an [exposed](Transport::Exposed) connection is rejected.
+pub(crate) const NEEDS_TLS: &str = "this node accepts tokens without TLS only from loopback";
+/// What to do about [`NEEDS_TLS`].
+pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
+     proxy or a service mesh protects the traffic, set plaintext = true in node.toml";
 
 /// How the bytes of a connection travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -77,14 +77,11 @@ impl HttpFrontend {
         else {
             return Ok(());
         };
-        let message = format!(
-            "this node is in site {own:?}, not in {wanted:?}; nothing was applied. Use a node of that site"
-        );
-        Err(HttpError::new(
-            StatusCode::MISDIRECTED_REQUEST,
-            "wrong_site",
-            &message,
-        ))
+        let message = format!("this node is in site {own:?}, not in {wanted:?}");
+        Err(
+            HttpError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_site", &message)
+                .not_applied(Some("Use a node of that site")),
+        )
     }
 
     /// Returns the user and role of a request's bearer token. The node checks the role later.

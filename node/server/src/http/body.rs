@@ -48,8 +48,9 @@ pub(super) async fn receive(
         return Err(web.refuse(Limit::Draining).into());
     };
     received.unwrap_or_else(|_| {
-        let message = "the body took too long to arrive; nothing was applied";
-        let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
+        let message = "the body took too long to arrive";
+        let refusal =
+            HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message).not_applied(None);
         Err(refusal.with_header(header::CONNECTION, "close"))
     })
 }

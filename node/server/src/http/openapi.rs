@@ -60,7 +60,7 @@ fn build_document() -> Value {
         "required": ["code", "message"],
         "properties": {
             "code": text, "message": text, "limit": text, "stored_on": { "type": "array", "items": text },
-            "definite": { "type": "boolean" },
+            "definite": { "type": "boolean" }, "cause": text, "problem": text, "advice": text,
         },
     });
     schemas.insert("Error".to_owned(), object_schema("error", &error));

@@ -45,6 +45,21 @@ impl HttpError {
         }
     }
 
+    /// Adds that nothing was applied, and any advice, as [`ErrorBody`] does.
+    pub(super) fn not_applied(mut self, advice: Option<&str>) -> Self {
+        let error = &mut self.json["error"];
+        let problem = error["message"].as_str().unwrap_or_default();
+        // Only the texts are used, because HTTP has codes of its own.
+        let mut texts = ErrorBody::new(ErrorCode::InvalidArgument, problem).not_applied();
+        if let Some(advice) = advice {
+            texts = texts.with_advice(advice);
+            error["advice"] = json!(advice);
+        }
+        error["problem"] = json!(texts.problem);
+        error["message"] = json!(texts.message);
+        self
+    }
+
     /// Returns the error for an invalid request, which would fail again if repeated.
     pub(super) fn bad(message: impl Into<String>) -> Self {
         Self::from(ErrorBody::new(ErrorCode::InvalidArgument, message))

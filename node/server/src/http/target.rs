@@ -42,11 +42,11 @@ impl KeyPath {
             .transpose()?;
         let key = match (key, param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
-                let message = "give the key in the path or as `key`, not both; nothing was applied";
-                return Err(HttpError::bad(message));
+                let message = "give the key in the path or as `key`, not both";
+                return Err(HttpError::bad(message).not_applied(None));
             }
             (None, Some(key)) if key.is_empty() => {
-                return Err(HttpError::bad("`key` is empty; nothing was applied"));
+                return Err(HttpError::bad("`key` is empty").not_applied(None));
             }
             (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
         };
@@ -89,10 +89,7 @@ pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
-        Err(error) => Err(HttpError::bad(format!(
-            "{}; nothing was applied",
-            error.body_text()
-        ))),
+        Err(error) => Err(HttpError::bad(error.body_text()).not_applied(None)),
     }
 }
 

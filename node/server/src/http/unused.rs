@@ -21,8 +21,8 @@ pub(super) fn refuse_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
     };
-    let message = format!("{operation} does not accept `{name}`; nothing was applied");
-    Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
+    let message = format!("{operation} does not accept `{name}`");
+    Err(ErrorBody::new(ErrorCode::InvalidArgument, message).not_applied())
 }
 
 /// Refuses every query parameter.

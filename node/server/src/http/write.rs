@@ -148,14 +148,15 @@ fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
     if given.is_some_and(|given| given.trim().eq_ignore_ascii_case(MERGE_PATCH)) {
         return Ok(());
     }
-    let message =
-        format!("a PATCH needs the header Content-Type: {MERGE_PATCH}; nothing was applied");
+    let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH}");
     let refusal = HttpError::new(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         "invalid_argument",
         &message,
     );
-    Err(refusal.with_header(ACCEPT_PATCH, MERGE_PATCH))
+    Err(refusal
+        .not_applied(None)
+        .with_header(ACCEPT_PATCH, MERGE_PATCH))
 }
 
 fn header_text<'a>(

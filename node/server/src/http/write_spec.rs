@@ -324,8 +324,8 @@ async fn fetch_delete_context(
         Ok(Response::Got(seen)) => seen,
         Ok(Response::Error(error)) => return Err(tools::before_delete(error.into())),
         Ok(_) | Err(_) => {
-            let message = "the node stopped before it had read the key; nothing was applied";
-            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+            let message = "the node stopped before it had read the key";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message).not_applied());
         }
     };
     let took_ms = u32::try_from(began.elapsed().as_millis()).unwrap_or(u32::MAX);
@@ -337,9 +337,13 @@ async fn fetch_delete_context(
     }
     if !delete.op_id.is_empty() {
         let message = "a delete with an operation id needs a context, because a retry could \
-             otherwise delete a newer value; nothing was applied. Read the key, and pass the \
-             same context to every attempt";
-        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+             otherwise delete a newer value";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice(
+                "Read the key, and pass the \
+             same context to every attempt",
+            ));
     }
     delete.context = seen.context;
     Ok(())

@@ -146,7 +146,10 @@ pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: imp
     count(limit);
     let mut error = overloaded(limit);
     if limit == Limit::BatchAnswerBytes {
-        error.message = format!("limit {limit} is reached: ask for this key in another batch");
+        error = ErrorBody::overloaded(
+            limit,
+            format!("limit {limit} is reached: ask for this key in another batch"),
+        );
     }
     *response = Response::Error(error);
 }
@@ -196,6 +199,6 @@ pub(crate) fn refuse_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
 
 /// Returns the error for a request that a limit has refused.
 pub(crate) fn overloaded(limit: Limit) -> ErrorBody {
-    let message = format!("limit {limit} is reached on this node; nothing was applied");
-    ErrorBody::overloaded(limit, message)
+    let message = format!("limit {limit} is reached on this node");
+    ErrorBody::overloaded(limit, message).not_applied()
 }

@@ -28,7 +28,7 @@ use quorate_client::{
 };
 use quorate_core::message::{Class, Message, batch, wire};
 use quorate_ring::{ClusterVersion, Member};
-use quorate_wire::{Hello, PeerHello};
+use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
     sync::{Notify, Semaphore, watch},
     time::sleep,
@@ -87,7 +87,7 @@ pub(crate) struct Link {
     /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
     seen_at: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
-    failure: Mutex<Option<(Instant, String)>>,
+    failure: Mutex<Option<(Instant, ConnectCause, String)>>,
     /// True if there was a message to send since the link has last looked.
     is_used: AtomicBool,
     /// Notified when `is_used` becomes true.
@@ -116,6 +116,17 @@ enum DialError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Credential(#[from] BadCredential),
+}
+
+impl DialError {
+    fn kind(&self) -> ConnectCause {
+        match self {
+            Self::Connect(failure) => failure.kind(),
+            Self::Connection(error) => ConnectFailure::Connection(error.clone()).kind(),
+            Self::Tls(_) | Self::Credential(_) => ConnectCause::Certificate,
+            Self::Handshake(_) => ConnectCause::Other,
+        }
+    }
 }
 
 impl Link {
@@ -334,10 +345,10 @@ impl Link {
     }
 
     /// The peer's name and the error, if the last attempt to connect has failed lately.
-    pub(crate) fn last_connect_error(&self) -> Option<(String, String)> {
+    pub(crate) fn last_connect_error(&self) -> Option<(String, ConnectCause, String)> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
-        let (at, why) = failure.as_ref()?;
-        (at.elapsed() < FAILURE_SHOWN).then(|| (self.name.clone(), why.clone()))
+        let (at, cause, why) = failure.as_ref()?;
+        (at.elapsed() < FAILURE_SHOWN).then(|| (self.name.clone(), *cause, why.clone()))
     }
 
     /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
@@ -348,8 +359,8 @@ impl Link {
             .clone()
     }
 
-    fn set_connect_error(&self, why: Option<String>) {
-        let failure = why.map(|why| (Instant::now(), why));
+    fn set_connect_error(&self, why: Option<(ConnectCause, String)>) {
+        let failure = why.map(|(cause, why)| (Instant::now(), cause, why));
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
@@ -431,7 +442,10 @@ impl Link {
                         tracing::info!(peer = self.name, address = self.address, %error, "no link");
                     }
                     told = true;
-                    self.set_connect_error(Some(format!("{}: {error}", self.address)));
+                    self.set_connect_error(Some((
+                        error.kind(),
+                        format!("{}: {error}", self.address),
+                    )));
                 }
             }
             self.close_send_queues();

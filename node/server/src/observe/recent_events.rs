@@ -159,7 +159,7 @@ fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
             json!({ "kind": "fenced", "id": uuid.to_string(), "reason": reason })
         }
         Event::Quarantined { records, why } => {
-            json!({ "kind": "quarantined", "records": records, "why": why })
+            json!({ "kind": "quarantined", "records": records, "why": why.as_str() })
         }
         Event::Rebuilding { transfers } => {
             json!({ "kind": "rebuilding", "transfers": transfers })

@@ -239,7 +239,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
         Event::Quarantined { records, why } if *records != 0 => {
             tracing::warn!(
                 records,
-                why,
+                why = why.as_str(),
                 "the records of this data directory are in quarantine: quorate salvage shows them"
             );
         }

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     access::{
         Registration,
-        transport::{NEEDS_TLS, Transport},
+        transport::{NEEDS_TLS, TLS_ADVICE, Transport},
     },
     config::{REDIS_DATABASES, RedisPipeline},
     memory::pool::SMALL_BYTES,
@@ -568,7 +568,9 @@ impl RedisSession {
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
     pub(super) fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
         if self.transport == Transport::Exposed {
-            return Err(error(&format!("DENIED {NEEDS_TLS}")));
+            return Err(error(&format!(
+                "DENIED {NEEDS_TLS}; nothing was applied. {TLS_ADVICE}"
+            )));
         }
         let ([token] | [_, token]) = rest else {
             return Err(Reply::error("syntax error"));

@@ -181,6 +181,8 @@ struct NodeView<'a> {
     #[serde(rename = "quarantined")]
     quarantine: u64,
     unreachable: BTreeMap<&'a str, &'a str>,
+    /// For each peer in `unreachable`: `certificate`, `dns`, `no_ipv6`, `no_response` or `other`.
+    unreachable_causes: BTreeMap<&'a str, &'a str>,
     certificate_expires: Option<String>,
     /// The CA that has signed the node's certificate.
     issuer: &'a str,
@@ -234,6 +236,10 @@ impl<'a> NodeView<'a> {
             quarantine: node.quarantine,
             unreachable: unreachable
                 .map(|(peer, why)| (peer.as_str(), why.as_str()))
+                .collect(),
+            unreachable_causes: node
+                .connect_failures()
+                .map(|(peer, cause, _)| (peer, cause.as_str()))
                 .collect(),
             certificate_expires: expires.map(|seconds| rfc3339(seconds * 1_000)),
             issuer: &node.issuer,

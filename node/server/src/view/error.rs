@@ -12,7 +12,7 @@ pub fn json(code: ErrorCode, message: &str, details: &Value) -> Value {
     json!({ "error": error })
 }
 
-/// Returns the optional fields of a node's error: `limit`, `stored_on` and `definite`.
+/// Returns the optional fields of a node's error.
 pub fn details(body: &ErrorBody) -> Value {
     let mut details = json!({});
     if let Some(limit) = &body.limit {
@@ -20,6 +20,15 @@ pub fn details(body: &ErrorBody) -> Value {
     }
     if !body.stored_on.is_empty() {
         details["stored_on"] = json!(body.stored_on);
+    }
+    if let Some(cause) = &body.cause {
+        details["cause"] = json!(cause);
+    }
+    if let Some(problem) = &body.problem {
+        details["problem"] = json!(problem);
+    }
+    if let Some(advice) = &body.advice {
+        details["advice"] = json!(advice);
     }
     if body.definite {
         details["definite"] = json!(true);

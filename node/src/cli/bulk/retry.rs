@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_wire::ErrorCode;
+use quorate_wire::{Cause, ErrorCode};
 use tokio::time::{Instant, sleep};
 
 use super::tally::BulkTally;
@@ -57,15 +57,13 @@ impl<'a> Attempts<'a> {
         let spent = self.began.elapsed() + self.pause;
         if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
             // Some bulk commands have --r.
-            if !failure.message.ends_with("lower r") {
-                failure
-                    .message
-                    .truncate(without_advice(&failure.message).len());
+            if failure.cause != Some(Cause::ReadQuorum) {
+                failure.message = without_advice(&failure).to_owned();
             }
             return Err(failure);
         }
         self.tally
-            .set_trouble(Some(without_advice(&failure.message).to_owned()));
+            .set_trouble(Some(without_advice(&failure).to_owned()));
         sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         Ok(())
@@ -74,11 +72,14 @@ impl<'a> Attempts<'a> {
 
 /// Removes the advice for single requests from an error message. A bulk command retries by itself,
 /// and has no options for quorums or operation ids.
-fn without_advice(message: &str) -> &str {
-    match message.rsplit_once(". ") {
-        Some((cause, last)) if last.contains("ask for fewer") || last.starts_with("Retry") => cause,
-        Some(_) | None => message,
-    }
+fn without_advice(failure: &Failure) -> &str {
+    let is_for_single_requests = failure.code == ErrorCode::UnknownOutcome
+        || matches!(failure.cause, Some(Cause::ReadQuorum | Cause::Quorum));
+    let problem = failure
+        .problem
+        .as_deref()
+        .filter(|_| is_for_single_requests);
+    problem.unwrap_or(&failure.message)
 }
 
 #[cfg(test)]
@@ -87,14 +88,16 @@ mod tests {
 
     #[test]
     fn the_cause_of_an_error_stays_and_advice_that_cannot_be_followed_goes() {
-        for advice in [
-            "Start them, or ask for fewer with a lower r",
-            "Retry with the same operation id",
+        let error = |code| quorate_wire::ErrorBody::new(code, "n2 is down").with_advice("Wait");
+        for (error, shown) in [
+            (
+                error(ErrorCode::Unavailable).with_cause(Cause::Quorum),
+                "n2 is down",
+            ),
+            (error(ErrorCode::UnknownOutcome), "n2 is down"),
+            (error(ErrorCode::Unavailable), "n2 is down. Wait"),
         ] {
-            let message = format!("n2 is down. {advice}");
-            assert_eq!(without_advice(&message), "n2 is down");
+            assert_eq!(without_advice(&error.into()), shown);
         }
-        let message = "key \"a. b\" is damaged";
-        assert_eq!(without_advice(message), message);
     }
 }

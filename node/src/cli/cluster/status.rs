@@ -9,10 +9,12 @@ use quorate_ring::Phase;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView, gc_blockers},
-    health::{conditions, delay},
+    health::{conditions, delay, stalls},
     text::{duration, progress, size},
 };
-use quorate_wire::{ClusterStatus, ConditionKind, GcBlocker, NodeState, NodeStatus, SiteLag};
+use quorate_wire::{
+    ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
+};
 
 use super::{finalize, rotation::unfinished_step};
 use crate::cli::{
@@ -52,10 +54,10 @@ impl StatusArgs {
             {
                 let delay = delay(&ring);
                 // A stalled transfer is reported both by its node and by the ring.
-                lines.retain(|line| {
-                    line.strip_prefix("! ")
-                        .is_none_or(|remark| !delay.contains(remark))
-                });
+                for stall in stalls(&ring) {
+                    let repeated = format!("! {stall}");
+                    lines.retain(|line| *line != repeated);
+                }
                 lines.push(format!("ring change: {delay}"));
             }
             Ok(Rendered {
@@ -248,20 +250,19 @@ fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
 /// Returns a remark for each failed connection between two nodes that are up, and one for each node that
 /// may only look down because of its certificate or the network. Such a node cannot report its own condition.
 fn unreachable(nodes: &[NodeStatus]) -> Vec<String> {
-    let is_up = |name: &String| {
+    let is_up = |name: &str| {
         nodes
             .iter()
-            .any(|node| node.name == *name && node.state.is_alive())
+            .any(|node| node.name == name && node.state.is_alive())
     };
-    let causes = ["certificate", "DNS", "IPv6", "UDP is blocked"];
     let mut remarks = Vec::new();
     let mut down = BTreeMap::new();
     for node in nodes {
-        for (peer, why) in &node.unreachable {
+        for (peer, cause, why) in node.connect_failures() {
             let remark = format!("{} cannot connect to {peer} at {why}", node.name);
             if is_up(peer) {
                 remarks.push(remark);
-            } else if let Some(cause) = causes.iter().position(|cause| why.contains(cause)) {
+            } else if cause != ConnectCause::Other {
                 down.entry((cause, peer)).or_insert(remark);
             }
         }

@@ -245,6 +245,7 @@ fn show(result: Result<Value>) -> Value {
             "maybe_applied": error.outcome() == Outcome::Unknown,
             "op_id": op_id,
             "message": error.to_string(),
+            "cause": error.cause_code(),
         })
     })
 }

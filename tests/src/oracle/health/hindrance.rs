@@ -5,7 +5,7 @@
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Request};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 
 use super::{BUDGET_MIN, Degree, NOTICED, SETTLED};
 use crate::{
@@ -267,22 +267,23 @@ impl World {
         };
         // Such a delete is judged by the counter, not refused for want of nodes.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
-        if is_counter && is_delete && error.message.contains("was compacted since") {
+        if is_counter && is_delete && error.cause == Some(Cause::CounterCompacted) {
             return excuse(
                 PROMISE,
                 "a fold has outdated the context of a repeated delete",
             );
         }
         // The quorum has answered, but the silent owner may still apply the write, so "no" would be wrong.
-        let is_no = |words: &&str| error.message.contains(*words);
         let has_silent_coordinator = error.code == ErrorCode::UnknownOutcome
-            && [
-                "has no value to renew",
-                "has siblings; nothing was renewed",
-                "that the context has seen",
-            ]
-            .iter()
-            .any(is_no)
+            && matches!(
+                error.cause,
+                Some(
+                    Cause::NothingToRenew
+                        | Cause::RenewalOfSiblings
+                        | Cause::BehindContext
+                        | Cause::FieldsChanged
+                )
+            )
             && owners.iter().any(|owner| !healthy.contains(owner));
         if has_silent_coordinator {
             let reason = "a write does not fit its key, and its first coordinator is silent";

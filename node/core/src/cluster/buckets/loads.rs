@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_ring::{NodeId, RingEpoch};
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode, WriteGuard,
+    BucketInfo, Cause, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
         BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
     },
@@ -100,7 +100,8 @@ impl CatalogueEntry {
             return Err(conflict(&format!(
                 "bucket {name:?} is being loaded (to cancel the bulk load, run `quorate bucket \
                  cancel-load {name}`)"
-            )));
+            ))
+            .with_cause(Cause::BulkLoad));
         }
         let target = take_kept(loads, name, to)?;
         let kept = KeptContents {
@@ -198,16 +199,18 @@ impl Catalogue {
             if load.is_some_and(|load| id_of(&load.contents) == id) {
                 return Ok(true);
             }
-            let message =
-                format!("bucket version {name:?} is not being loaded; nothing was applied");
-            return Err(ErrorBody::new(ErrorCode::UnknownBucket, message));
+            let message = format!("bucket version {name:?} is not being loaded");
+            return Err(ErrorBody::new(ErrorCode::UnknownBucket, message).not_applied());
         }
         if bucket.info.open_load().is_some() {
-            let message = format!(
-                "bucket {name:?} does not accept writes during a bulk load; nothing was applied. \
-                 Try again later, or end the load with `quorate bucket cancel-load {name}`"
+            let message = format!("bucket {name:?} does not accept writes during a bulk load");
+            let advice = format!(
+                "Try again later, or end the load with `quorate bucket cancel-load {name}`"
             );
-            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message)
+                .not_applied()
+                .with_advice(&advice)
+                .with_cause(Cause::BulkLoad));
         }
         Ok(false)
     }
@@ -235,16 +238,16 @@ impl Catalogue {
             Some(_) | None => return Ok(()),
         };
         Err(if self.was_ever_created(expected) {
-            let message = format!(
-                "bucket {name:?} {problem}; nothing was applied. See `quorate bucket show`"
-            );
+            let message = format!("bucket {name:?} {problem}");
             ErrorBody::new(ErrorCode::UnknownBucket, message)
+                .not_applied()
+                .with_advice("See `quorate bucket show`")
         } else {
-            let message = format!(
-                "this node does not know the latest change to bucket {name:?} yet; nothing was applied. \
-                 Try again"
-            );
+            let message =
+                format!("this node does not know the latest change to bucket {name:?} yet");
             ErrorBody::new(ErrorCode::Unavailable, message)
+                .not_applied()
+                .with_advice("Try again")
         })
     }
 

@@ -10,8 +10,8 @@
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
-    AccessChange, BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
-    bulk_load::LoadChange,
+    AccessChange, BucketChange, BucketInfo, BucketRequest, Cause, ErrorBody, ErrorCode, Response,
+    Timed, bulk_load::LoadChange,
 };
 
 use super::{
@@ -200,11 +200,11 @@ pub(super) fn config_with(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) 
 fn check_majority(voters: VotersUp, what: &str) -> Result<(), ErrorBody> {
     let VotersUp { up, all } = voters;
     if !voters.is_majority() {
-        let message = format!(
-            "{up} of {all} members are up, but a majority is needed to change {what}; \
-             nothing was changed"
-        );
-        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        let message =
+            format!("{up} of {all} members are up, but a majority is needed to change {what}");
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message)
+            .with_outcome("; nothing was changed")
+            .with_cause(Cause::NoMajority));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@
 
 use quorate_gossip::Instant;
 use quorate_ring::{Change, ClusterConfig, Phase, Plan, RingEpoch};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
 use super::{
     Agreement, Operator,
@@ -228,13 +228,18 @@ impl RingCommand<'_> {
             return Ok(());
         }
         let message = format!(
-            "{up} of {all} members of the ring are up, but a majority is needed to change it; \
-             nothing was changed. Start the others, or repair the network. If they are \
+            "{up} of {all} members of the ring are up, but a majority is needed to change it"
+        );
+        let advice = format!(
+            "Start the others, or repair the network. If they are \
              permanently lost, make sure that they are stopped, then stage remove NODE --dead \
              for each, and run quorate ring commit --force {} DIGEST",
             cx.cluster.name
         );
-        Err(ErrorBody::new(ErrorCode::Unavailable, message))
+        Err(ErrorBody::new(ErrorCode::Unavailable, message)
+            .with_outcome("; nothing was changed")
+            .with_advice(&advice)
+            .with_cause(Cause::NoMajority))
     }
 }
 

@@ -122,6 +122,7 @@ pub(super) fn plan_reply(
         minimum_share_ppm: ppm(plan.minimum_share),
         quorums: quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
         site_losses: site_losses(&plan.ring, &buckets),
+        under_replicated: plan.under_replicated,
         warnings: plan_warnings(cx, reports, plan),
     }
 }

@@ -231,7 +231,7 @@ impl Directory {
         };
         cx.out.event(Event::Quarantined {
             records: self.quarantine.records,
-            why: why.as_str(),
+            why,
         });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.fail_delayed_acks(Limit::Quarantining);

@@ -24,9 +24,9 @@ pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
         {
             let message = format!(
                 "invalid conflicts entry {pointer:?}: its name must be a JSON pointer to a field, \
-                 and its values must not be objects; nothing was applied"
+                 and its values must not be objects"
             );
-            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message).not_applied());
         }
         let mut at = 0;
         let mut values = values.iter().peekable();

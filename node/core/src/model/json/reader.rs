@@ -32,10 +32,7 @@ pub struct BadDocument(String);
 
 impl From<BadDocument> for ErrorBody {
     fn from(error: BadDocument) -> Self {
-        Self::new(
-            ErrorCode::InvalidArgument,
-            format!("{error}; nothing was applied"),
-        )
+        Self::new(ErrorCode::InvalidArgument, error.to_string()).not_applied()
     }
 }
 

@@ -116,10 +116,8 @@ pub(super) fn acquire_permit(
 pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
     cx.out.event(Event::Refused { limit });
-    let message = format!(
-        "too many waiting requests are reading at once (limit {limit}); nothing was applied"
-    );
-    ErrorBody::overloaded(limit, message)
+    let message = format!("too many waiting requests are reading at once (limit {limit})");
+    ErrorBody::overloaded(limit, message).not_applied()
 }
 
 fn find_bucket_with_feed(cx: &Cx<'_>, name: &str) -> Result<Bucket, ErrorBody> {

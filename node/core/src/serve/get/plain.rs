@@ -26,14 +26,14 @@ use std::{collections::BTreeSet, sync::Arc};
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Response};
+use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
 use self::call::{Answer, FetchedCopy, ReadCall};
 use crate::{
     cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
     effect::{
         event::Event,
-        notice::{Notice, ReadOutcome, Repaired},
+        notice::{Notice, ReadOutcome, RepairFailure, Repaired},
     },
     message::fetch::Fetch,
     model::{
@@ -41,7 +41,7 @@ use crate::{
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, VersionSet, VersionVector},
     },
-    replica::{DamageId, Done, Held, Job, OpHandle, Stored},
+    replica::{DamageId, Done, Held, Job, OpHandle, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         gather::Gather,
@@ -104,7 +104,7 @@ enum ReadPhase {
         merged: VersionSet,
         holders: BTreeSet<NodeId>,
         /// Replicas that refused the repair, and why.
-        refusals: LiteMap<NodeId, String>,
+        refusals: LiteMap<NodeId, RepairFailure>,
     },
 }
 
@@ -609,21 +609,25 @@ impl ReadOp {
             .quorum
             .missing(|node| self.counts_for_quorum(node))
             .filter(failed);
-        let advice = if self.has_met_corruption {
-            CORRUPTION_ADVICE
+        let (cause, advice) = if self.has_met_corruption {
+            (None, CORRUPTION_ADVICE)
         } else {
-            "Try again, or ask for fewer with a lower r"
+            (
+                Some(Cause::ReadQuorum),
+                "Try again, or ask for fewer with a lower r",
+            )
         };
         let message = format!(
             "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
-             {}). {advice}",
+             {})",
             self.replica_answer_count(),
             self.quorum.owners().len(),
             &self.record_key,
             self.quorum.needed(),
-            cx.cluster.names(others).join(", "),
+            cx.cluster.names(others).join(", ")
         );
-        self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
+        let error = ErrorBody::new(ErrorCode::Unavailable, message).with_advice(advice);
+        self.end(cx, Err(ErrorBody { cause, ..error }))
     }
 
     fn end(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
@@ -701,7 +705,12 @@ impl ReadOp {
             Done::Refused(refusal) => match self.phase {
                 ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
                 ReadPhase::Repairing { .. } => {
-                    self.on_repair_refused(cx, cx.cluster.me, refusal.name())
+                    let why = if let Refusal::Limit(limit) = refusal {
+                        RepairFailure::Limit(limit)
+                    } else {
+                        RepairFailure::Other(refusal.name())
+                    };
+                    self.on_repair_refused(cx, cx.cluster.me, why)
                 }
             },
             Done::Stored { .. } => self.on_local_repair_done(cx),

@@ -1,6 +1,6 @@
 //! Builds the errors that a failed write returns to its client.
 
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Mode};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
 use super::{coordinator::Coordinator, replicate::Replication};
 use crate::{
@@ -8,11 +8,11 @@ use crate::{
 };
 
 fn limit_error(limit: Limit) -> ErrorBody {
-    let message = hybrid_clock::explain_clock_limit(limit).map_or_else(
-        || format!("limit {limit} is reached; nothing was applied. Try again later"),
-        |why| format!("{why}; nothing was applied. Try again later"),
-    );
+    let message = hybrid_clock::explain_clock_limit(limit)
+        .map_or_else(|| format!("limit {limit} is reached"), Into::into);
     ErrorBody::overloaded(limit, message)
+        .not_applied()
+        .with_advice("Try again later")
 }
 
 /// Returns the error for a deadline that passed after the version was created.
@@ -69,12 +69,11 @@ pub(super) fn local_timeout(coordinator: &Coordinator) -> ErrorBody {
 }
 
 pub(super) fn cancelled() -> ErrorBody {
-    not_applied("the write was cancelled by its client")
+    not_applied("the write was cancelled by its client").with_cause(Cause::Cancelled)
 }
 
 fn not_applied(why: &str) -> ErrorBody {
-    let message = format!("{why}; nothing was applied");
-    ErrorBody::new(ErrorCode::Unavailable, message)
+    ErrorBody::new(ErrorCode::Unavailable, why).not_applied()
 }
 
 /// Returns the error for a retry that is older than what its key remembers.
@@ -105,26 +104,26 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
     };
     let message = format!(
         "key {key} would have {bytes} bytes including conflicts and metadata, and the limit \
-         record_bytes is {bytes_max}; nothing was applied. {advice}"
+         record_bytes is {bytes_max}"
     );
     ErrorBody::new(code, message)
+        .not_applied()
+        .with_advice(advice)
 }
 
 /// Returns the error for a version that the local replica refused to create.
 pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) -> ErrorBody {
     let key = &write.record_key;
-    let (code, message) = match refusal {
-        Refusal::Limit(limit) => return limit_error(*limit),
-        Refusal::OpIdReused => (
+    match refusal {
+        Refusal::Limit(limit) => limit_error(*limit),
+        Refusal::OpIdReused => ErrorBody::new(
             ErrorCode::OpIdReused,
             format!("another write to key {key} already used this operation id; use a new id"),
         ),
         // The write may only look old by this node's clock. Another node can tell.
-        Refusal::TooOld if cx.cluster_time_ms().is_none() => {
-            return hybrid_clock::unknown_time_error();
-        }
-        Refusal::TooOld => return forgotten_error(write),
-        Refusal::TooManySiblings(count) => (
+        Refusal::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
+        Refusal::TooOld => forgotten_error(write),
+        Refusal::TooManySiblings(count) => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(
                 "key {key} has {count} siblings (limit siblings_max); read the key, merge them, and \
@@ -135,77 +134,80 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, refusal: &Refusal) ->
             held,
             bytes,
             bytes_max,
-        } => (
+        } => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(
                 "key {key} has siblings totalling {held} bytes, and {bytes} more would \
-                 exceed the limit siblings_bytes of {bytes_max}; nothing was applied. Read the key, \
-                 merge them, and write the result with the returned context"
+                 exceed the limit siblings_bytes of {bytes_max}"
             ),
-        ),
-        Refusal::RecordTooLarge { bytes, bytes_max } => {
-            return too_large_error(write, *bytes, *bytes_max);
-        }
-        Refusal::PreconditionFailed => (
+        )
+        .not_applied()
+        .with_advice("Read the key, merge them, and write the result with the returned context"),
+        Refusal::RecordTooLarge { bytes, bytes_max } => too_large_error(write, *bytes, *bytes_max),
+        Refusal::PreconditionFailed => ErrorBody::new(
             ErrorCode::Conflict,
-            format!("the precondition does not hold for key {key}; nothing was applied"),
-        ),
-        Refusal::Invalid(why) => (
-            ErrorCode::InvalidArgument,
-            format!("key {key}: {why}; nothing was applied"),
-        ),
-        Refusal::NoValue => (
+            format!("the precondition does not hold for key {key}"),
+        )
+        .not_applied(),
+        Refusal::Invalid(why) => {
+            ErrorBody::new(ErrorCode::InvalidArgument, format!("key {key}: {why}")).not_applied()
+        }
+        Refusal::NoValue => ErrorBody::new(
             ErrorCode::NotFound,
-            format!("key {key} has no value to renew; nothing was applied"),
-        ),
-        Refusal::ValuesDiffer => (
+            format!("key {key} has no value to renew"),
+        )
+        .not_applied()
+        .with_cause(Cause::NothingToRenew),
+        Refusal::ValuesDiffer => ErrorBody::new(
             ErrorCode::TooManySiblings,
-            format!("key {key} has siblings; nothing was renewed. Merge them first"),
-        ),
-        Refusal::CounterFull => (
+            format!("key {key} has siblings"),
+        )
+        .with_outcome("; nothing was renewed")
+        .with_advice("Merge them first")
+        .with_cause(Cause::RenewalOfSiblings),
+        Refusal::CounterFull => ErrorBody::new(
             ErrorCode::CounterFull,
             format!(
                 "counter {key} has too many shards from this node or too many entries for \
-                 retried increments; nothing was applied. These are compacted after \
-                 tombstone_age, when all members are up"
+                 retried increments"
             ),
-        ),
-        Refusal::BehindContext => (
+        )
+        .not_applied()
+        .with_advice("These are compacted after tombstone_age, when all members are up"),
+        Refusal::BehindContext => ErrorBody::new(
             ErrorCode::Stale,
-            format!(
-                "no reachable replica has all versions of key {key} that the context has \
-                 seen; nothing was applied. Read the key again, and use the new context"
-            ),
-        ),
-        Refusal::Overtaken => (
+            format!("no reachable replica has all versions of key {key} that the context has seen"),
+        )
+        .not_applied()
+        .with_advice("Read the key again, and use the new context")
+        .with_cause(Cause::BehindContext),
+        Refusal::Overtaken => ErrorBody::new(
             ErrorCode::Conflict,
-            format!(
-                "fields of key {key} that the context has seen have changed or expired; \
-                 nothing was applied. Read the key again, and use the new context"
-            ),
-        ),
-        Refusal::OutdatedContext if write.timing.retry.is_resent() => (
-            ErrorCode::UnknownOutcome,
-            format!(
-                "counter {key} was compacted since it was read; read it again to see whether \
-                 the delete was applied"
-            ),
-        ),
-        Refusal::OutdatedContext => (
-            ErrorCode::Conflict,
-            format!(
-                "counter {key} was compacted since it was read; nothing was applied. Read it \
-                 again, and delete with the new context"
-            ),
-        ),
-        Refusal::Unreadable | Refusal::StaleGcEpoch | Refusal::BaseMissing => (
+            format!("fields of key {key} that the context has seen have changed or expired"),
+        )
+        .not_applied()
+        .with_advice("Read the key again, and use the new context")
+        .with_cause(Cause::FieldsChanged),
+        Refusal::OutdatedContext => compacted_error(write).with_cause(Cause::CounterCompacted),
+        Refusal::Unreadable | Refusal::StaleGcEpoch | Refusal::BaseMissing => ErrorBody::new(
             ErrorCode::Unavailable,
             format!("the coordinator's copy of key {key} is corrupt and not repaired yet"),
         ),
-        Refusal::EqualDotsDiffer => (
+        Refusal::EqualDotsDiffer => ErrorBody::new(
             ErrorCode::Internal,
             format!("replicas of key {key} hold different values with the same version id"),
         ),
-    };
-    ErrorBody::new(code, message)
+    }
+}
+
+fn compacted_error(write: &EventualWrite) -> ErrorBody {
+    let key = &write.record_key;
+    let problem = format!("counter {key} was compacted since it was read");
+    if write.timing.retry.is_resent() {
+        return ErrorBody::new(ErrorCode::UnknownOutcome, problem)
+            .with_advice("Read it again to see whether the delete was applied");
+    }
+    ErrorBody::new(ErrorCode::Conflict, problem)
+        .not_applied()
+        .with_advice("Read it again, and delete with the new context")
 }

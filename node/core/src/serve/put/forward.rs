@@ -20,7 +20,7 @@ use std::{
 
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest, compat};
 
 use crate::{
     message::{Class, ForwardRequest, Message, Principal, RpcId},
@@ -188,8 +188,8 @@ impl ForwardOp {
         }
         let is_full = cx.cluster.host_status.disk_low && self.write.value.is_some();
         if is_full && self.coordinators.owners == [cx.cluster.me] {
-            let message = "the disk of the only replica is full; nothing was applied";
-            return Err(ErrorBody::overloaded(Limit::DiskFull, message));
+            let message = "the disk of the only replica is full";
+            return Err(ErrorBody::overloaded(Limit::DiskFull, message).not_applied());
         }
         let Coordinators {
             record_key, owners, ..
@@ -369,12 +369,18 @@ impl ForwardOp {
             return error;
         }
         let key = &self.coordinators.record_key;
-        let message = format!(
-            "the write to key {key} was sent to {} coordinators, and one reported: {error}. \
-             Another may have applied it. Retry with the same operation id",
-            self.attempts.len(),
-        );
-        self.unknown_outcome_error(message)
+        let quote = |reported: &str| {
+            format!(
+                "the write to key {key} was sent to {} coordinators, and one reported: {reported}. \
+                 Another may have applied it",
+                self.attempts.len()
+            )
+        };
+        self.unknown_outcome_error(ErrorBody {
+            cause: error.cause,
+            problem: Some(quote(error.problem()).into()),
+            ..ErrorBody::new(ErrorCode::UnknownOutcome, quote(&error.message))
+        })
     }
 
     /// True if the write is the proposal of a strong read.
@@ -384,14 +390,14 @@ impl ForwardOp {
 
     /// Returns the error for a write that may have been applied. If the operation only serves a
     /// strong read, the error is `unavailable`.
-    fn unknown_outcome_error(&self, message: String) -> ErrorBody {
+    fn unknown_outcome_error(&self, error: ErrorBody) -> ErrorBody {
         if self.is_for_strong_read() {
             let key = &self.coordinators.record_key;
             let message =
                 format!("the replicas of key {key} did not reach consensus in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
-        ErrorBody::new(ErrorCode::UnknownOutcome, message)
+        error.with_advice("Retry with the same operation id")
     }
 
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
@@ -421,6 +427,9 @@ impl ForwardOp {
         id: RpcId,
         mut response: Response,
     ) -> Flow {
+        if let Response::Error(error) = &mut response {
+            compat::upgrade(error);
+        }
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
         if self.coordinators.are_proposers
@@ -462,7 +471,7 @@ impl ForwardOp {
                 return self.wait();
             }
             if self.is_for_strong_read() {
-                response = Response::Error(self.unknown_outcome_error(error.message.clone()));
+                response = Response::Error(self.unknown_outcome_error(error.clone()));
             }
         }
         if let Response::Written(reply) = &mut response {
@@ -507,17 +516,20 @@ impl ForwardOp {
         if self.attempts.is_empty() {
             let message = format!(
                 "{} and the replicas of key {key} did not agree on the cluster configuration in \
-                 time; nothing was applied. Try again",
+                 time",
                 cx.cluster.name(cx.cluster.me)
             );
-            return ErrorBody::new(ErrorCode::Unavailable, message);
+            return ErrorBody::new(ErrorCode::Unavailable, message)
+                .not_applied()
+                .with_advice("Try again");
         }
         let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
         let names = cx.cluster.names(tried).join(", ");
-        self.unknown_outcome_error(format!(
+        let message = format!(
             "timed out waiting for {names} to coordinate the write to key {key}. The write may \
-             have been applied. Retry with the same operation id"
-        ))
+             have been applied"
+        );
+        self.unknown_outcome_error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
 
     /// Looks up the owners again after a ring change.

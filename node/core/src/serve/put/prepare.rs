@@ -66,8 +66,10 @@ impl Preparation {
             // `on_read` decides whether the write can do without the read.
             Err(_) => {
                 let message = "this write must read the key first, but too few replicas are \
-                     reachable; nothing was applied";
-                let failed = ReadOutcome::Failed(ErrorBody::new(ErrorCode::Unavailable, message));
+                     reachable";
+                let failed = ReadOutcome::Failed(
+                    ErrorBody::new(ErrorCode::Unavailable, message).not_applied(),
+                );
                 cx.out.notify(coordinator.handle, Notice::Read(failed));
             }
         }

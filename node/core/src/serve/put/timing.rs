@@ -169,13 +169,17 @@ fn uuid_v7_time_ms(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
 fn future_date_error(date_ms: u64, time_ms: u64) -> ErrorBody {
     let message = format!(
         "the operation's timestamp is {} ms ahead of the cluster's time, which is {time_ms} in \
-         Unix milliseconds; nothing was applied. Generate operation ids from that time, or \
-         correct the client's clock. If this is a retry, read the key first: an earlier attempt \
-         may have been applied",
+         Unix milliseconds",
         date_ms - time_ms
     );
     ErrorBody {
         limit: Some(Limit::FutureDate),
         ..ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice(
+                "Generate operation ids from that time, or \
+         correct the client's clock. If this is a retry, read the key first: an earlier attempt \
+         may have been applied",
+            )
     }
 }

@@ -108,24 +108,29 @@ fn propose(
     }
     if !cx.may_vote(&write.record_key) {
         let (name, key) = (cx.cluster.name(cx.cluster.me), &write.record_key);
-        let message = if in_gaps(&cx.cluster.gaps, key.bucket, key.token) {
-            format!("{name} cannot vote on key {key}; nothing was applied. {CORRUPTION_ADVICE}")
-        } else {
-            format!(
-                "{name} cannot vote on strong keys yet: a node must register with a majority of all \
-                 members after it starts, and must be rebuilt after losing its disk. Nothing was \
-                 applied; see `quorate cluster status`"
+        let (message, advice) = if in_gaps(&cx.cluster.gaps, key.bucket, key.token) {
+            (
+                format!("{name} cannot vote on key {key}"),
+                CORRUPTION_ADVICE,
             )
+        } else {
+            let message = format!(
+                "{name} cannot vote on strong keys yet: a node must register with a majority of all \
+                 members after it starts, and must be rebuilt after losing its disk"
+            );
+            (message, "See `quorate cluster status`")
         };
-        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message)
+            .not_applied()
+            .with_advice(advice));
     }
     let adds_data = matches!(
         &write.command.update,
         apply::Update::Set(Some(_)) | apply::Update::Append(_) | apply::Update::Patch(_)
     );
     if adds_data && cx.cluster.host_status.disk_low {
-        let message = "the disk of the coordinator is full; nothing was applied";
-        return Err(ErrorBody::overloaded(Limit::DiskFull, message));
+        let message = "the disk of the coordinator is full";
+        return Err(ErrorBody::overloaded(Limit::DiskFull, message).not_applied());
     }
     let pending = PendingWrite::new(origin, write.command, deadline);
     if let Some(key) = operations.proposer(&write.record_key)

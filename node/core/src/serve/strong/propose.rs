@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
 use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_reply};
 use crate::{
@@ -424,16 +424,16 @@ impl ProposeOp {
         if sent {
             let message = format!(
                 "a majority of the replicas of key {key} did not acknowledge the write in time \
-                 (no vote from {silent}). The write may have been applied. Retry with the same \
-                 operation id"
+                 (no vote from {silent}). The write may have been applied"
             );
-            return ErrorBody::new(ErrorCode::UnknownOutcome, message);
+            return ErrorBody::new(ErrorCode::UnknownOutcome, message)
+                .with_advice("Retry with the same operation id");
         }
         let message = format!(
             "a majority of the replicas of key {key} did not respond in time (no vote from \
-             {silent}); nothing was applied"
+             {silent})"
         );
-        ErrorBody::new(ErrorCode::Unavailable, message)
+        ErrorBody::new(ErrorCode::Unavailable, message).not_applied()
     }
 
     fn build_response(
@@ -675,10 +675,10 @@ impl ProposeOp {
             let error = if write.sent {
                 let key = &self.record_key;
                 let message = format!(
-                    "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
-                     Retry with the same operation id"
+                    "{name} cannot finish the write of key {key}: {why}. It may have been applied"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
+                    .with_advice("Retry with the same operation id")
             } else {
                 let message = format!("{name} cannot coordinate the write: {why}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
@@ -699,48 +699,46 @@ fn refusal_error(why: OpRefusal, condition: Condition, key: &str) -> ErrorBody {
                     "it has changed, expired or been deleted"
                 }
             };
-            let message = format!(
-                "the condition does not hold for key {key}: {cause}, and nothing was applied; \
-                 read it again"
-            );
-            (ErrorCode::Conflict, message)
+            let message = format!("the condition does not hold for key {key}: {cause}");
+            return ErrorBody::new(ErrorCode::Conflict, message)
+                .not_applied()
+                .with_advice("Read it again");
         }
         OpRefusal::NoNumber => (
             ErrorCode::Conflict,
-            format!("the value of key {key} is not an integer; nothing was applied"),
+            format!("the value of key {key} is not an integer"),
         ),
         OpRefusal::Range => (
             ErrorCode::Conflict,
-            format!("incrementing key {key} would overflow 64 bits; nothing was applied"),
+            format!("incrementing key {key} would overflow 64 bits"),
         ),
-        OpRefusal::NoValue => (
-            ErrorCode::NotFound,
-            format!("key {key} has no value to renew; nothing was applied"),
-        ),
-        OpRefusal::NoObject => (
-            ErrorCode::Conflict,
-            format!(
+        OpRefusal::NoValue => {
+            let message = format!("key {key} has no value to renew");
+            return ErrorBody::new(ErrorCode::NotFound, message)
+                .not_applied()
+                .with_cause(Cause::NothingToRenew);
+        }
+        OpRefusal::NoObject => {
+            let message = format!(
                 "the value of key {key} is not a JSON object with at most {FIELDS_MAX} fields, \
-                 {DEPTH_MAX} levels, and unique names of up to {NAME_BYTES_MAX} bytes; nothing \
-                 was applied. Replace it with a put"
-            ),
-        ),
+                 {DEPTH_MAX} levels, and unique names of up to {NAME_BYTES_MAX} bytes"
+            );
+            return ErrorBody::new(ErrorCode::Conflict, message)
+                .not_applied()
+                .with_advice("Replace it with a put");
+        }
         OpRefusal::TooManyFields => (
             ErrorCode::InvalidArgument,
-            format!(
-                "key {key} would have more than {FIELDS_MAX} fields (limit document_fields); \
-                 nothing was applied"
-            ),
+            format!("key {key} would have more than {FIELDS_MAX} fields (limit document_fields)"),
         ),
         OpRefusal::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(
-                "the value of key {key} would exceed the bucket's maximum size (limit value_bytes_max); \
-                 nothing was applied"
+                "the value of key {key} would exceed the bucket's maximum size (limit value_bytes_max)"
             ),
         ),
     };
-    ErrorBody::new(code, message)
+    ErrorBody::new(code, message).not_applied()
 }
 
 impl Operation for ProposeOp {

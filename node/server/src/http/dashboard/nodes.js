@@ -253,8 +253,8 @@ function away(view, node) {
     return ["warn", `${text} It has not responded to its peers recently.`];
   }
   // A node whose certificate is rejected cannot report its own condition.
-  const failures = view.status.nodes.map(({ unreachable }) => unreachable[node.name]);
-  const rejection = failures.find((why) => why?.includes("certificate"));
+  const peer = view.status.nodes.find((it) => it.unreachable_causes?.[node.name] === "certificate");
+  const rejection = peer?.unreachable[node.name];
   if (rejection) return ["bad", `${text} Its peers cannot connect to ${rejection}`];
   const takesPart = view.transfers?.transfers.some((row) => row.node === node.name);
   const delays = view.status.cluster.ring_state !== "stable" && takesPart;

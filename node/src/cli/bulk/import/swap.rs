@@ -6,7 +6,7 @@
 use std::{pin::pin, time::Duration};
 
 use quorate_client::{Client, admin::BulkLoad, tools};
-use quorate_wire::{BucketInfo, ErrorCode, bulk_load::contents_name};
+use quorate_wire::{BucketInfo, Cause, ErrorCode, bulk_load::contents_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -95,12 +95,13 @@ impl SwapRun<'_> {
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
                     Some(info) => add_kept(&mut report, &info),
-                    None => report.text.push(self.give_up(&load).await),
+                    None => report.text.push(self.give_up(&load).await.0),
                 }
                 report.print(out)
             }
             Err(mut failure) => {
-                let outcome = self.give_up(&load).await;
+                let (outcome, cause) = self.give_up(&load).await;
+                failure.cause = cause.or(failure.cause);
                 failure.message = format!("{failure}; {outcome}");
                 Err(failure)
             }
@@ -110,7 +111,7 @@ impl SwapRun<'_> {
     /// Ends the command after a signal, and cancels its load. Returns the exit code.
     async fn interrupt(&self, load: Option<&BulkLoad>, signal: i32) -> u8 {
         let outcome = match load {
-            Some(load) => self.give_up(load).await,
+            Some(load) => self.give_up(load).await.0,
             None => {
                 "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
                  progress"
@@ -186,35 +187,41 @@ impl SwapRun<'_> {
         }
     }
 
-    /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards.
-    async fn give_up(&self, load: &BulkLoad) -> String {
+    /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards, with a cause
+    /// if the load is still open.
+    async fn give_up(&self, load: &BulkLoad) -> (String, Option<Cause>) {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
         // The next request shows whether this one has worked.
         let _ = admin.cancel_load(bucket, load).await;
         let Ok(info) = admin.bucket(bucket).await else {
-            return format!(
+            let text = format!(
                 "run `{program} bucket show {bucket}` to check whether the bulk load is still in \
                  progress"
             );
+            return (text, None);
         };
         if info
             .id
             .is_some_and(|id| contents_name(bucket, id) == load.contents)
         {
-            format!("the swap completed anyway: {bucket} now has the contents of the file")
+            let text =
+                format!("the swap completed anyway: {bucket} now has the contents of the file");
+            (text, None)
         } else if info
             .open_load()
             .is_some_and(|open| open.ticket == load.ticket)
         {
-            format!(
+            let text = format!(
                 "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \
                  minutes. Run the same command to restart the load, or `{program} bucket \
                  cancel-load {bucket}` to cancel it"
-            )
+            );
+            (text, Some(Cause::BulkLoad))
         } else {
-            format!("nothing was swapped: this command has not changed {bucket}")
+            let text = format!("nothing was swapped: this command has not changed {bucket}");
+            (text, None)
         }
     }
 }

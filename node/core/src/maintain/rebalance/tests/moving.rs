@@ -376,8 +376,11 @@ fn a_condition_of_a_later_release_does_not_make_a_report_unreadable() {
 #[test]
 fn a_failed_connection_is_reported_only_while_the_peer_is_unreachable() {
     let mut fixture = Fixture::new(3);
-    fixture.node.shared.cluster.host_status.unreachable =
-        vec![("n2".to_owned(), "refused".to_owned())];
+    fixture.node.shared.cluster.host_status.unreachable = vec![(
+        "n2".to_owned(),
+        quorate_wire::ConnectCause::Other,
+        "refused".to_owned(),
+    )];
     assert_eq!(fixture.node.view().status().unreachable, []);
     fixture.stop(node(2));
     assert_eq!(fixture.node.view().status().unreachable.len(), 1);

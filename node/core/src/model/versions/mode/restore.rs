@@ -67,13 +67,12 @@ impl Restoration {
         retry: Retry,
     ) -> Result<Self, ErrorBody> {
         if !restore.siblings.is_empty() && bucket.mode != Mode::Siblings {
-            let why =
-                "stores only one value per key, but this key has siblings; nothing was applied";
-            return Err(bucket_error(bucket, why));
+            let why = "stores only one value per key, but this key has siblings";
+            return Err(bucket_error(bucket, why).not_applied());
         }
         if !restore.conflicts.is_empty() && bucket.mode != Mode::Document {
-            let why = "is not in document mode, so it cannot store conflicts; nothing was applied";
-            return Err(bucket_error(bucket, why));
+            let why = "is not in document mode, so it cannot store conflicts";
+            return Err(bucket_error(bucket, why).not_applied());
         }
         let shape = match bucket.mode {
             Mode::Siblings | Mode::Lww | Mode::Strong => Shape::Versions,

@@ -58,9 +58,8 @@ pub(crate) fn update_of_request(
             let patch = value.ok_or_else(|| invalid("a patch needs a value"))?;
             let (size, size_max) = (patch.len(), bucket.value_bytes_max as usize);
             if size > size_max {
-                let why =
-                    format!("accepts at most {size_max} bytes, not {size}; nothing was applied");
-                return Err(bucket_error(bucket, &why));
+                let why = format!("accepts at most {size_max} bytes, not {size}");
+                return Err(bucket_error(bucket, &why).not_applied());
             }
             apply::Update::Patch(Arc::new(json::parse(&patch)?))
         }

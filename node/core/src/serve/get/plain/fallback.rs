@@ -13,6 +13,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use super::{Answer, ReadOp, ReadPhase};
 use crate::{
+    effect::notice::RepairFailure,
     model::{
         quorum::{Quorum, SloppyFallbacks},
         versions::VersionSet,
@@ -79,7 +80,7 @@ impl ReadOp {
         };
         let full: Vec<NodeId> = refusals
             .iter()
-            .filter(|(_, why)| *why == Limit::DiskFull.as_str())
+            .filter(|(_, why)| matches!(why, RepairFailure::Limit(Limit::DiskFull)))
             .map(|(node, _)| *node)
             .filter(|node| self.counts_as_replica(*node) && !holders.contains(node))
             .collect();

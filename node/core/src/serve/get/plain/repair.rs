@@ -20,7 +20,10 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{Answer, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
-    effect::event::{Event, Mark},
+    effect::{
+        event::{Event, Mark},
+        notice::RepairFailure,
+    },
     model::{
         quorum::Quorum,
         versions::{VersionSet, VersionVector},
@@ -257,7 +260,12 @@ impl ReadOp {
     }
 
     /// Handles a refused repair by asking another replica, which may hold the result instead.
-    pub(super) fn on_repair_refused(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
+    pub(super) fn on_repair_refused(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        why: RepairFailure,
+    ) -> Flow {
         if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
             refusals.insert(node, why);
             self.ask_another_replica(cx);
@@ -332,7 +340,7 @@ impl ReadOp {
     pub(super) fn repair_timeout_error(
         &self,
         cx: &Cx<'_>,
-        refusals: &LiteMap<NodeId, String>,
+        refusals: &LiteMap<NodeId, RepairFailure>,
     ) -> ErrorBody {
         let refused = refusals
             .iter()

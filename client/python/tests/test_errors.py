@@ -1,0 +1,19 @@
+"""The parts of a node's error: cause, problem and advice."""
+
+import pytest
+
+from quorate_client._answers import error_of
+from quorate_client._call import Request
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"message": "reworded", "problem": "n2 is down", "advice": "Start it", "cause": "of_a_later_release"},
+        {"message": "n2 is down; nothing was applied. Start it"},  # Release 0.4.0.
+    ],
+)
+def test_unknown_outcome_quotes_the_last_error_without_its_outcome(fields: dict[str, str]) -> None:
+    error = Request("PUT", "/kv/b", is_unknown=True).verdict(error_of({"code": "unavailable", **fields}))
+    assert error.maybe_applied and ": n2 is down. Start it. " in str(error)
+    assert error.cause_code == fields.get("cause")

@@ -1,0 +1,114 @@
+//! Compatibility with release 0.4.0, whose errors have no cause, problem or advice.
+//!
+//! This is the only Rust code that may interpret the text of an error. Delete it when neither 0.4.0 nor
+//! cluster version 2 is supported.
+
+use crate::{
+    cause::{Cause, ConnectCause},
+    error::ErrorBody,
+};
+
+const NOT_APPLIED: &str = "; nothing was applied";
+
+/// The first match counts.
+const CAUSES: [(&str, Cause); 10] = [
+    ("cancelled by its client", Cause::Cancelled),
+    ("ask for fewer with a lower r", Cause::ReadQuorum),
+    ("ask for fewer", Cause::Quorum),
+    ("are up, but a majority", Cause::NoMajority),
+    ("cancel-load", Cause::BulkLoad),
+    ("has no value to renew", Cause::NothingToRenew),
+    (
+        "has siblings; nothing was renewed",
+        Cause::RenewalOfSiblings,
+    ),
+    (
+        "that the context has seen have changed",
+        Cause::FieldsChanged,
+    ),
+    ("that the context has seen", Cause::BehindContext),
+    ("was compacted since", Cause::CounterCompacted),
+];
+
+const CONNECT_CAUSES: [(&str, ConnectCause); 4] = [
+    ("certificate", ConnectCause::Certificate),
+    ("DNS", ConnectCause::Dns),
+    ("IPv6", ConnectCause::NoIpv6),
+    ("UDP is blocked", ConnectCause::NoResponse),
+];
+
+fn find<T: Copy>(phrases: &[(&str, T)], text: &str) -> Option<T> {
+    let found = phrases.iter().find(|(phrase, _)| text.contains(phrase));
+    found.map(|(_, cause)| *cause)
+}
+
+/// Removes the fields that release 0.4.0 does not know.
+pub fn downgrade(error: &mut ErrorBody) {
+    error.cause = None;
+    error.problem = None;
+    error.advice = None;
+}
+
+/// Derives the cause, problem and advice from the message, if a received error has none of them.
+pub fn upgrade(error: &mut ErrorBody) {
+    if error.cause.is_some() || error.problem.is_some() || error.advice.is_some() {
+        return;
+    }
+    let message = error.message.as_str();
+    let split = message.rsplit_once(". ").filter(|(first, last)| {
+        first.ends_with(NOT_APPLIED) || last.contains("ask for fewer") || last.starts_with("Retry ")
+    });
+    let (first, advice) = split.unzip();
+    let problem = first.unwrap_or(message).replace(NOT_APPLIED, "");
+    error.cause = find(&CAUSES, message);
+    error.problem = (problem != message).then(|| problem.into());
+    error.advice = advice.map(Into::into);
+}
+
+/// Derives the cause of a failed connection from its description.
+pub(crate) fn connect_cause(why: &str) -> ConnectCause {
+    find(&CONNECT_CAUSES, why).unwrap_or(ConnectCause::Other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::ErrorCode;
+
+    #[test]
+    fn upgrade_restores_the_fields_that_downgrade_removes() {
+        let error = |problem| ErrorBody::new(ErrorCode::Unavailable, problem);
+        for sent in [
+            error("key \"a. b\" is corrupt"),
+            error("the disk is full").not_applied(),
+            error("n2 is silent").with_advice("Retry with the same operation id"),
+            error("n2 is down")
+                .with_advice("Try again, or ask for fewer with a lower r")
+                .with_cause(Cause::ReadQuorum),
+            error("n2 is down")
+                .not_applied()
+                .with_advice("Start it, or ask for fewer with a lower w")
+                .with_cause(Cause::Quorum),
+        ] {
+            let mut received = sent.clone();
+            downgrade(&mut received);
+            assert_eq!(received, ErrorBody::new(sent.code, &sent.message));
+            upgrade(&mut received);
+            assert_eq!(received, sent);
+        }
+    }
+
+    #[test]
+    fn upgrade_ignores_the_message_of_a_typed_error() {
+        let sent = ErrorBody::new(ErrorCode::Conflict, "key cancel-load exists").not_applied();
+        let mut received = sent.clone();
+        upgrade(&mut received);
+        assert_eq!(received, sent);
+    }
+
+    #[test]
+    fn unknown_cause_decodes_as_other() {
+        let cause: Cause = crate::decode_body(b"\xa3new").unwrap();
+        assert_eq!(cause, Cause::Other);
+    }
+}

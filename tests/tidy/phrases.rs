@@ -1,0 +1,56 @@
+//! Clients and nodes of release 0.4.0 interpret some phrases of errors, so their wording must not change.
+
+use super::{check, sources};
+
+/// Each phrase, and a path whose sources produce it. `quorate_wire::compat` matches these phrases too.
+const PINNED: &[(&str, &str)] = &[
+    ("\"; nothing was applied\"", "client/wire/src/error"),
+    ("ask for fewer with a lower r\"", "core/src/serve/get"),
+    ("ask for fewer with a lower {what}\"", "core/src/cluster"),
+    ("ask for fewer sites", "core/src/cluster"),
+    ("\"Retry with the same", "core/src/serve/put"),
+    ("\"Retry with the same", "core/src/serve/strong"),
+    ("members are up, but a majority", "core/src/maintain"),
+    ("ring are up, but a majority", "core/src/maintain"),
+    ("bucket cancel-load", "core/src/cluster"),
+    ("cancelled by its client", "core/src/runtime"),
+    ("cancelled by its client", "core/src/serve/put"),
+    ("has no value to renew", "core/src/serve/put"),
+    ("has no value to renew", "core/src/serve/strong"),
+    ("has siblings\"", "core/src/serve/put"),
+    ("\"; nothing was renewed", "core/src/serve/put"),
+    ("that the context has seen\"", "core/src/serve/put"),
+    (
+        "that the context has seen have changed",
+        "core/src/serve/put",
+    ),
+    ("was compacted since", "core/src/serve/put"),
+    ("node's certificate", "client/src/transport"),
+    ("DNS cannot", "client/src/transport"),
+    ("DNS lookup", "client/src/transport"),
+    ("enable IPv6", "client/src/transport"),
+    ("UDP is blocked", "client/src/transport"),
+];
+
+#[test]
+fn errors_keep_the_phrases_that_release_0_4_matches() {
+    let sources = sources();
+    let is_produced = |phrase: &str, path: &str| {
+        sources
+            .iter()
+            .filter(|source| source.path.contains(path) && !source.path.contains("tests"))
+            .flat_map(|source| {
+                source
+                    .text
+                    .lines()
+                    .take_while(|line| *line != "mod tests {")
+            })
+            .any(|line| line.contains(phrase) && !line.trim_start().starts_with("//"))
+    };
+    let missing: Vec<String> = PINNED
+        .iter()
+        .filter(|(phrase, path)| !is_produced(phrase, path))
+        .map(|(phrase, path)| format!("{path}: no message contains `{phrase}`"))
+        .collect();
+    check(&missing);
+}
