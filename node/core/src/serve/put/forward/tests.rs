@@ -8,7 +8,9 @@
 use std::time::Duration;
 
 use quorate_ring::{NodeId, NodeUuid};
-use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest};
+use quorate_wire::{
+    BucketOptions, Cause, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest,
+};
 
 use super::{FORWARDS_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
@@ -225,6 +227,32 @@ fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
             answer(&mut fixture, &last, Response::Error(error));
             assert_eq!(fixture.code(put), expected.as_str());
         }
+    }
+}
+
+#[test]
+fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
+    let error = |text| ErrorBody::new(ErrorCode::NotFound, text);
+    let typed = error("reworded")
+        .not_applied()
+        .with_cause(Cause::NothingToRenew);
+    let of_release_0_4 = error("key k has no value to renew; nothing was applied");
+    for rejection in [typed, of_release_0_4] {
+        let mut fixture = with_strong(3);
+        let key = strong_key(&fixture, |_| true);
+        let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+        fixture.pass(2_000);
+        let last = forwarded(&mut fixture).pop().unwrap();
+        answer(&mut fixture, &last, Response::Error(rejection));
+        let Some(Response::Error(error)) = fixture.reply(put) else {
+            panic!("the write has not failed");
+        };
+        assert_eq!(error.code, ErrorCode::UnknownOutcome);
+        assert_eq!(error.cause, Some(Cause::NothingToRenew));
+        assert!(
+            !error.problem().contains("nothing was applied"),
+            "{error:?}"
+        );
     }
 }
 
